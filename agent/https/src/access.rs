@@ -14,19 +14,19 @@ use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode};
 
 use crate::access_log::Entry;
-use crate::answer::Refusal;
 use crate::client::Client;
 use crate::exchange::Content;
+use crate::own_response::RequestError;
 use crate::route::Route;
 use crate::spelling::{self, Readings};
 use crate::table::Host;
 
-const NOT_ALLOWED: Refusal = (StatusCode::FORBIDDEN, "your address has no access");
-const NO_LOGIN: Refusal = (
+const NOT_ALLOWED: RequestError = (StatusCode::FORBIDDEN, "your address has no access");
+const NO_LOGIN: RequestError = (
     StatusCode::UNAUTHORIZED,
     "the user name or the password is missing or wrong",
 );
-const NO_USERS: Refusal = (
+const NO_USERS: RequestError = (
     StatusCode::SERVICE_UNAVAILABLE,
     "this node has not received the users of the route",
 );
@@ -104,7 +104,7 @@ pub async fn check(
     head: &Parts,
     is_preflight: bool,
     entry: &mut Entry,
-) -> Result<Verdict, Refusal> {
+) -> Result<Verdict, RequestError> {
     let mut grant = Grant::default();
     for route in guards {
         let is_listed = route.allow.iter().any(|it| it.contains(&entry.client));
@@ -134,7 +134,7 @@ async fn log_in(
     addr: IpAddr,
     secret: &str,
     headers: &HeaderMap,
-) -> Result<HeaderValue, Refusal> {
+) -> Result<HeaderValue, RequestError> {
     let users = client.shared.settings.load().users.get(secret).cloned();
     let users = users.ok_or(NO_USERS)?;
     // Each client has one place in the queue, so that its guesses delay no other for long.

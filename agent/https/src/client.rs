@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::access_log::Entry;
 use crate::activity::Activity;
-use crate::answer::Refusal;
 use crate::headers::{Scheme, address_value};
+use crate::own_response::RequestError;
 use crate::quota::{Admission, Permit};
 use crate::shared::Shared;
 use crate::traffic::CLIENT_CLOSED;
@@ -75,7 +75,7 @@ impl Client {
     }
 
     /// Logs a request that could not be parsed.
-    pub fn log_unparsed(&self, (status, why): Refusal) {
+    pub fn log_unparsed(&self, (status, why): RequestError) {
         let mut entry = self.entry(&Request::new(()));
         entry.method = Method::from_bytes(b"-").unwrap_or_default();
         (entry.status, entry.error) = (status.as_u16(), Some(why));

@@ -17,7 +17,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
 
 use crate::activity::Activity;
-use crate::answer::Refusal;
 use crate::backend::configure;
 use crate::client::Client;
 use crate::escape::{self, Escaping};
@@ -26,6 +25,7 @@ use crate::headers::{Scheme, address_value};
 use crate::limits::{
     ACCEPT_RETRY, CLOSE_TIMEOUT, FIRST_REQUEST_TIMEOUT, HEAD_MAX, HEADERS_MAX, IDLE_CLOSE_TIMEOUT,
 };
+use crate::own_response::RequestError;
 use crate::read_ahead::ReadAhead;
 use crate::shared::Shared;
 use crate::{http2, proxy_protocol, request};
@@ -113,7 +113,7 @@ pub async fn serve_http1(
 }
 
 /// Returns what hyper has told a client whose request it could not parse.
-fn refusal_of(error: &hyper::Error) -> Refusal {
+fn refusal_of(error: &hyper::Error) -> RequestError {
     if error.is_parse_too_large() {
         (
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,

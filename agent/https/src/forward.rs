@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::access_log::Entry;
 use crate::affinity::Token;
-use crate::answer::Refusal;
 use crate::backend::{Backend, Link};
 use crate::body::{RequestBody, Upload};
 use crate::client::Client;
@@ -21,26 +20,27 @@ use crate::headers::Kind;
 use crate::limits::{
     BACKEND_WAIT, CONNECT_TIMEOUT, IDLE_TIMEOUT, LAST_CONNECT_TIMEOUT, RECONNECT_PAUSE, SENDS_MAX,
 };
+use crate::own_response::RequestError;
 use crate::route::Route;
 
-const NO_BACKEND: Refusal = (
+const NO_BACKEND: RequestError = (
     StatusCode::SERVICE_UNAVAILABLE,
     "the service has no running, healthy task",
 );
-const UNREACHABLE: Refusal = (
+const UNREACHABLE: RequestError = (
     StatusCode::BAD_GATEWAY,
     "no task of the service accepts connections on the route's port",
 );
-const NO_RESPONSE: Refusal = (
+const NO_RESPONSE: RequestError = (
     StatusCode::BAD_GATEWAY,
     "the task closed the connection without a valid response",
 );
 /// Some gRPC clients repeat such a call by themselves, if they are told in the same way.
-pub const STREAM_REFUSED: Refusal = (
+pub const STREAM_REFUSED: RequestError = (
     StatusCode::SERVICE_UNAVAILABLE,
     "the task refused the stream without reading it",
 );
-const TIMED_OUT: Refusal = (
+const TIMED_OUT: RequestError = (
     StatusCode::GATEWAY_TIMEOUT,
     "the task did not respond in time",
 );
@@ -61,7 +61,7 @@ impl Forwarding<'_> {
     pub async fn send(
         mut self,
         mut request: Request<RequestBody>,
-    ) -> Result<Response<Content>, Refusal> {
+    ) -> Result<Response<Content>, RequestError> {
         let is_repeatable = self.upload.is_none() && request.method().is_idempotent();
         let (mut tried, began) = (Vec::new(), Instant::now());
         let pinned = self
@@ -115,7 +115,7 @@ impl Forwarding<'_> {
         is_repeatable: bool,
         may_reuse: bool,
         tried: &mut Vec<SocketAddr>,
-    ) -> Result<(Arc<Backend>, Link), Refusal> {
+    ) -> Result<(Arc<Backend>, Link), RequestError> {
         let mut deadline = None;
         loop {
             let mut changed = pin!(self.client.shared.table_changed.notified());

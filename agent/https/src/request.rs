@@ -11,7 +11,6 @@ use swarm_proto::routes::{BODY_MAX, HEALTH_PATH};
 
 use crate::access::{self, Verdict};
 use crate::access_log::Entry;
-use crate::answer::{self, MALFORMED, Refusal};
 use crate::body::RequestBody;
 use crate::certificates::challenge_token;
 use crate::client::Client;
@@ -19,19 +18,20 @@ use crate::exchange::{Content, Exchange, ResponseBody};
 use crate::forward::{Forwarding, STREAM_REFUSED};
 use crate::headers::{self, Kind, Scheme};
 use crate::limits::RESPONSE_TIMEOUT;
+use crate::own_response::{self, MALFORMED, RequestError};
 use crate::route::Route;
 use crate::tunnel;
 use crate::unread::{ClientBody, Unread};
 
-const NO_ROUTE: Refusal = (
+const NO_ROUTE: RequestError = (
     StatusCode::NOT_FOUND,
     "no service has a route for this address",
 );
-const TOO_MANY: Refusal = (
+const TOO_MANY: RequestError = (
     StatusCode::TOO_MANY_REQUESTS,
     "your address has too many requests in progress",
 );
-const TOO_LARGE: Refusal = (
+const TOO_LARGE: RequestError = (
     StatusCode::PAYLOAD_TOO_LARGE,
     "the body exceeds the route's max-body",
 );
@@ -62,10 +62,10 @@ pub async fn handle(
         Some(_) => respond(&client, head, body, entry, &mut cookies).await,
         None => Err(TOO_MANY),
     };
-    let mut response = response.unwrap_or_else(|refusal| {
-        entry.error = Some(refusal.1);
-        let mut response = answer::refusal(refusal).map(Content::from);
-        if refusal == STREAM_REFUSED {
+    let mut response = response.unwrap_or_else(|error| {
+        entry.error = Some(error.1);
+        let mut response = own_response::error(error).map(Content::from);
+        if error == STREAM_REFUSED {
             response.extensions_mut().insert(h2::Reason::REFUSED_STREAM);
         }
         response
@@ -85,7 +85,7 @@ async fn respond(
     body: Unread,
     entry: &mut Entry,
     cookies: &mut Vec<HeaderValue>,
-) -> Result<Response<Content>, Refusal> {
+) -> Result<Response<Content>, RequestError> {
     let (route, guards, authority) = match destination(client, &head, entry)? {
         Destination::Own(response) => return Ok(response.map(Content::from)),
         Destination::Route(route, guards, authority) => (route, guards, authority),
@@ -121,7 +121,7 @@ async fn respond(
     let stripped = route.stripped(target);
     if route.spec.task_port().is_none() {
         let target = stripped.as_deref().unwrap_or(target.as_str());
-        let response = answer::redirect(&format!("{}{target}", route.spec.redirect))?;
+        let response = own_response::redirect(&format!("{}{target}", route.spec.redirect))?;
         return Ok(response.map(Content::from));
     } else if let Some(stripped) = stripped {
         headers::strip_prefix(&mut head, &route.spec.path, stripped).ok_or(MALFORMED)?;
@@ -130,13 +130,17 @@ async fn respond(
 }
 
 /// Finds the route, and completes `entry` with it.
-fn destination(client: &Client, head: &Parts, entry: &mut Entry) -> Result<Destination, Refusal> {
+fn destination(
+    client: &Client,
+    head: &Parts,
+    entry: &mut Entry,
+) -> Result<Destination, RequestError> {
     let (shared, path) = (&client.shared, head.uri.path());
     let (authority, settings) = (headers::authority(head), shared.settings.load());
     // HAProxy's default health check names no host.
     let is_check = || headers::lacks_host(head) && settings.trust.includes(entry.client);
     if path == HEALTH_PATH || (authority.is_none() && is_check()) {
-        return answer::health(settings.are_received).map(Destination::Own);
+        return own_response::health(settings.are_received).map(Destination::Own);
     }
     let authority = authority.ok_or(MALFORMED)?;
     entry.host = authority.host().trim_end_matches('.').to_ascii_lowercase();
@@ -154,15 +158,15 @@ fn destination(client: &Client, head: &Parts, entry: &mut Entry) -> Result<Desti
     // A CDN may have redirected the CA to HTTPS.
     let token = challenge_token(path);
     if let Some(key) = token.and_then(|it| shared.certificates.answer(it, !host.has_secret)) {
-        return Ok(Destination::Own(answer::text(StatusCode::OK, key)));
+        return Ok(Destination::Own(own_response::text(StatusCode::OK, key)));
     }
     // A task's own ACME client may be about to get the host's first certificate.
     let is_open = |route: &Arc<Route>| !route.spec.has_access_rules();
     if entry.scheme == Scheme::Http && (token.is_none() || !host.find(path).is_none_or(is_open)) {
         // Browsers remember a redirect, and behind a proxy that is not trusted yet it is a loop.
-        answer::health(settings.are_received)?;
+        own_response::health(settings.are_received)?;
         let target = head.uri.path_and_query().map_or("/", |it| it.as_str());
-        return answer::redirect(&format!("{}{target}", entry.host)).map(Destination::Own);
+        return own_response::redirect(&format!("{}{target}", entry.host)).map(Destination::Own);
     }
     let route = host.find(path).ok_or(NO_ROUTE)?;
     entry.route = Some(Arc::clone(route));
@@ -176,7 +180,7 @@ async fn forward(
     (mut head, body): (Parts, Unread),
     kind: Kind,
     entry: &mut Entry,
-) -> Result<Response<Content>, Refusal> {
+) -> Result<Response<Content>, RequestError> {
     let is_grpc = kind == Kind::Grpc;
     let body_max = Some(route.spec.max_body).filter(|bytes| *bytes > 0);
     let body_max = body_max.or((!is_grpc).then_some(BODY_MAX));

@@ -172,10 +172,10 @@ fn show(schedule: Option<BackupSchedule>) -> Result {
         Some(volumes) if volumes.names.is_empty() => "All local volumes".to_owned(),
         Some(volumes) => format!("The volumes named {}", volumes.names.join(", ")),
     };
-    let keeper = if is_url(&dir) {
+    let location = if is_url(&dir) {
         ""
     } else {
         " The first manager by hostname that does not hold a volume stores its backups."
     };
-    output::line(&format!("{which} are included.{keeper}"))
+    output::line(&format!("{which} are included.{location}"))
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use swarm_docker_api::import::{Container, Mount};
 
 use super::batch::Batch;
-use super::containers::KEEPER;
+use super::containers::HOLDER_PREFIX;
 use super::docker::Docker;
 use super::hosts::Host;
 use super::mounts::is_anonymous;
@@ -54,7 +54,7 @@ async fn keep_those_of(docker: Docker<'_>, task: &Container) -> Result {
         let options = json!({"NoCopy": true});
         json!({"Type": "volume", "Source": mount.name, "Target": mount.destination, "VolumeOptions": options})
     }));
-    let name = format!("{KEEPER}{}", task.name());
+    let name = format!("{HOLDER_PREFIX}{}", task.name());
     let inspect = async |name: &str| {
         docker
             .find::<Value>(&format!("/containers/{name}/json"))

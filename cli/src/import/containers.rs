@@ -12,7 +12,7 @@ use super::source::{Phase, Source};
 
 /// The start of the name of a container that keeps a task's anonymous volumes. The name of the
 /// task's container follows.
-pub const KEEPER: &str = "swarm-import-volumes.";
+pub const HOLDER_PREFIX: &str = "swarm-import-volumes.";
 
 /// The last container of a slot, or its keeper.
 pub struct Last<'a> {
@@ -33,7 +33,7 @@ pub struct Anonymous<'a> {
 
 /// Whether a user has created the container.
 pub fn is_standalone(container: &Container) -> bool {
-    container.service().is_none() && !container.name().starts_with(KEEPER)
+    container.service().is_none() && !container.name().starts_with(HOLDER_PREFIX)
 }
 
 pub fn last<'a>(hosts: &'a [Host], source: &Source) -> Vec<Last<'a>> {
@@ -51,7 +51,7 @@ pub fn last<'a>(hosts: &'a [Host], source: &Source) -> Vec<Last<'a>> {
             .filter(|it| !is_standalone(it))
         {
             // The name is SERVICE.SLOT.TASK, with the node's ID for a global service's slot.
-            let name = container.name().trim_start_matches(KEEPER);
+            let name = container.name().trim_start_matches(HOLDER_PREFIX);
             let rest = name.strip_prefix(&prefix);
             let Some((slot, task_id)) = rest.and_then(|it| it.split_once('.')) else {
                 continue;

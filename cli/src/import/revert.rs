@@ -95,7 +95,7 @@ impl Revert {
                 "service {name}: Docker's nodes are paused in turn while its slots start, so that each gets its own data"
             ));
         }
-        for id in source.homes() {
+        for id in source.data_nodes() {
             let node = snapshot.host(id).map(|host| &host.docker);
             if node.is_some_and(|node| node.takes_tasks()) {
                 continue;
@@ -137,11 +137,11 @@ impl Revert {
     fn check_volumes(&mut self, snapshot: &Snapshot, source: &Source) {
         let mut local = mounts::lasting(source);
         local.retain(is_local);
-        let homes = source
+        let data_nodes = source
             .slots
             .iter()
             .filter_map(|(slot, id)| Some((*slot, id.as_ref()?)));
-        for (slot, id) in homes.filter(|_| !local.is_empty()) {
+        for (slot, id) in data_nodes.filter(|_| !local.is_empty()) {
             let user = format!("{}.{slot}", source.name());
             let Some(host) = snapshot.host(id) else {
                 self.warnings.insert(format!(

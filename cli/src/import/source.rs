@@ -75,7 +75,7 @@ pub struct Source {
     /// Whether some of its tasks do not run in Docker, or did not when an import stopped it.
     pub is_down: bool,
     /// The slots at the time of the stop, until all have been started again.
-    homes: BTreeMap<u64, Option<String>>,
+    data_nodes: BTreeMap<u64, Option<String>>,
     /// How many of those have been started again.
     returned: u64,
 }
@@ -96,7 +96,7 @@ impl Source {
             stopped_after: None,
             images: BTreeSet::new(),
             is_down: false,
-            homes: BTreeMap::new(),
+            data_nodes: BTreeMap::new(),
             returned: 0,
         };
         if let Some(saved) = saved {
@@ -167,7 +167,7 @@ impl Source {
         }
         if self.phase == Phase::Stopped || is_returning {
             set(&mut self.spec, "Mode", saved.mode);
-            (self.homes, self.images) = (saved.slots, saved.images);
+            (self.data_nodes, self.images) = (saved.slots, saved.images);
         }
         if self.spec["EndpointSpec"]["Ports"].is_null() {
             set(&mut self.spec, "EndpointSpec", saved.endpoint_spec);
@@ -220,16 +220,16 @@ impl Source {
     /// slot, which Docker prefers because it has no task yet. Running tasks are kept, because their
     /// nodes still meet the constraints.
     pub fn return_steps(&self, nodes: &[&str]) -> impl Iterator<Item = (u64, Value)> {
-        let homes = self.homes();
-        let last = self.replicas().min(homes.len() as u64);
+        let data_nodes = self.data_nodes();
+        let last = self.replicas().min(data_nodes.len() as u64);
         (self.returned + 1..=last).map(move |replicas| {
-            let mut spec = self.labelled_spec(&self.homes, None, false);
+            let mut spec = self.labelled_spec(&self.data_nodes, None, false);
             spec["Mode"] = json!({"Replicated": {"Replicas": replicas}});
             let constraints = &mut spec["TaskTemplate"]["Placement"]["Constraints"];
             let mut all = constraints.as_array().cloned().unwrap_or_default();
             let others = nodes
                 .iter()
-                .filter(|id| !homes[..replicas as usize].contains(id));
+                .filter(|id| !data_nodes[..replicas as usize].contains(id));
             all.extend(others.map(|id| json!(format!("node.id!={id}"))));
             all.push(RETURNING.into());
             *constraints = all.into();
@@ -238,15 +238,18 @@ impl Source {
     }
 
     /// Returns the Docker node of each slot that [`Self::return_steps`] starts, in order.
-    pub fn homes(&self) -> Vec<&str> {
-        self.homes.values().filter_map(Option::as_deref).collect()
+    pub fn data_nodes(&self) -> Vec<&str> {
+        self.data_nodes
+            .values()
+            .filter_map(Option::as_deref)
+            .collect()
     }
 
     /// Whether the constraints of [`Self::return_steps`] leave Docker a choice for some slot. It
     /// picks any admitted node with the fewest tasks.
     pub fn leaves_choice(&self) -> bool {
         let mut tasks: BTreeMap<&str, u64> = BTreeMap::new();
-        self.homes().into_iter().any(|home| {
+        self.data_nodes().into_iter().any(|home| {
             let before = tasks.remove(home).unwrap_or_default();
             let has_rival = tasks.values().any(|other| *other <= before);
             tasks.insert(home, before + 1);

@@ -76,10 +76,10 @@ async fn restart(docker: Docker<'_>, nodes: &[Node], source: &Source) -> Result 
         };
         poll(source.stop_timeout(), ended).await?;
     }
-    let homes = source.homes();
+    let data_nodes = source.data_nodes();
     let takes_tasks = |id: &&str| nodes.iter().any(|it| it.id == *id && it.takes_tasks());
     if mounts::has_host_data(source)
-        || (homes.len() <= STEERED_MAX && homes.iter().all(takes_tasks))
+        || (data_nodes.len() <= STEERED_MAX && data_nodes.iter().all(takes_tasks))
     {
         let steered = steer(docker, nodes, source).await;
         if needs_pauses(source) {
@@ -94,10 +94,10 @@ async fn restart(docker: Docker<'_>, nodes: &[Node], source: &Source) -> Result 
 /// Starts the slots one by one on their nodes.
 async fn steer(docker: Docker<'_>, nodes: &[Node], source: &Source) -> Result {
     let ids: Vec<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
-    let (homes, path) = (source.homes(), format!("/services/{}", source.id));
+    let (data_nodes, path) = (source.data_nodes(), format!("/services/{}", source.id));
     for (replicas, spec) in source.return_steps(&ids) {
         if needs_pauses(source) {
-            let mut rivals = homes[..replicas as usize].to_vec();
+            let mut rivals = data_nodes[..replicas as usize].to_vec();
             let own = rivals.pop();
             rivals.retain(|id| Some(*id) != own);
             pause_only(docker, &rivals).await?;

@@ -51,7 +51,7 @@ impl Client {
         let running = async move {
             tokio::select! {
                 _ = connection => {}
-                () = until_silent(pings) => {}
+                () = until_unreachable(pings) => {}
             }
         };
         Ok((Self(sender), running.boxed()))
@@ -96,7 +96,7 @@ fn raise_file_limit() {
 
 /// Returns when the other end stops responding. Counts intervals instead of time, because a prompt
 /// or a pager blocks this process.
-async fn until_silent(mut pings: PingPong) {
+async fn until_unreachable(mut pings: PingPong) {
     loop {
         tokio::time::sleep(PING_INTERVAL).await;
         let (mut pong, mut silent) = (pin!(pings.ping(Ping::opaque())), 0);

@@ -1,7 +1,7 @@
 //! Log driver validation, and warnings about accepted options that have no effect. Pure.
 
 use swarm_docker_api::engine::host_config::{HostConfig, LogConfig};
-use swarm_proto::log_driver::{LogError, way_out};
+use swarm_proto::log_driver::{LogError, alternative};
 use swarm_proto::v1::{ContainerEndpoint, LogDriver};
 
 use crate::response::ApiError;
@@ -22,7 +22,7 @@ pub fn log_driver(log: &LogConfig) -> Result<Option<LogDriver>, ApiError> {
         }
         Err(LogError::Driver(name)) => {
             // Clients compare the whole text for a name that Docker does not know either.
-            let remedy = way_out(&name).map_or_else(String::new, |it| format!(": {it}"));
+            let remedy = alternative(&name).map_or_else(String::new, |it| format!(": {it}"));
             Err(ApiError::bad_request(format!(
                 "logger: no log driver named '{name}' is registered{remedy}"
             )))

@@ -5,11 +5,11 @@
 //! carry it out, and [`advice`] recommends it. `docs/reference/which-data.md` has the rules.
 
 mod advice;
+mod error;
 mod explain;
 mod history;
 mod inventory;
 mod plan;
-mod refusal;
 mod selection;
 mod single;
 mod standbys;

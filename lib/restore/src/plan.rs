@@ -6,8 +6,8 @@ use swarm_proto::v1::{
     CopyState, PlanRestoreRequest, RestoreScope, RestoreStep, RestoreStepKind, WantedData,
 };
 
+use crate::error::PlanError;
 use crate::inventory::Inventory;
-use crate::refusal::Refusal;
 use crate::selection::{Scope, select};
 use crate::steps::{Giving, Skip, Step};
 use crate::wording::Wording;
@@ -74,15 +74,15 @@ pub fn plan(
 
 fn of_single(
     words: &Wording<'_>,
-    given: Result<Giving<'_>, Refusal>,
+    given: Result<Giving<'_>, PlanError>,
     request: &PlanRestoreRequest,
 ) -> RestoreStep {
     let given = match given {
         Ok(given) => given,
-        Err(refusal) => {
+        Err(error) => {
             return RestoreStep {
                 kind: RestoreStepKind::Problem.into(),
-                message: refusal.to_string(),
+                message: error.to_string(),
                 ..RestoreStep::default()
             };
         }

@@ -5,9 +5,9 @@ use swarm_proto::v1::{
     ClaimedSlot, ClusterVolume, CopyReach, CopyState, DataCopy, PlanRestoreRequest, VolumeBinding,
 };
 
+use crate::error::PlanError;
 use crate::history::{Unserved, newer_than, tier, unserved};
 use crate::inventory::{Inventory, refers_to_node};
-use crate::refusal::Refusal;
 use crate::steps::Giving;
 use crate::wording::{Wording, listed_name, slot_names};
 
@@ -45,12 +45,12 @@ fn named_on<'a>(
     inventory: &'a Inventory,
     name: &str,
     from: &str,
-) -> Result<Vec<&'a ClusterVolume>, Refusal> {
+) -> Result<Vec<&'a ClusterVolume>, PlanError> {
     let mut all = Vec::from_iter(inventory.named(name));
     if !from.is_empty() {
         all.retain(|one| refers_to_node(from, &one.node_id, &one.hostname));
         if all.is_empty() {
-            return Err(Refusal::NoVolume {
+            return Err(PlanError::NoVolume {
                 name: name.to_owned(),
                 node: from.to_owned(),
             });
@@ -64,7 +64,7 @@ pub(crate) fn backup<'a>(
     inventory: &'a Inventory,
     backup: &'a DataCopy,
     request: &'a PlanRestoreRequest,
-) -> Result<Giving<'a>, Refusal> {
+) -> Result<Giving<'a>, PlanError> {
     let (name, has_from) = (request.name.as_str(), !request.from.is_empty());
     let is_own_name = backup.volume_name == name;
     let mut all = named_on(inventory, name, &request.from)?;
@@ -79,7 +79,7 @@ pub(crate) fn backup<'a>(
         [holder] if is_up(holder) => Some(&*holder.node_id),
         several if several.iter().any(is_up) => {
             let nodes = hostnames(several);
-            return Err(Refusal::SeveralNodes {
+            return Err(PlanError::SeveralNodes {
                 name: name.to_owned(),
                 nodes,
             });
@@ -113,7 +113,7 @@ pub(crate) fn backup<'a>(
     }
     if all.len() > 1 {
         let nodes = hostnames(&all);
-        return Err(Refusal::SeveralAwaited {
+        return Err(PlanError::SeveralAwaited {
             name: name.to_owned(),
             nodes,
         });
@@ -144,7 +144,7 @@ pub(crate) fn backup<'a>(
 fn find<'a>(
     inventory: &'a Inventory,
     request: &PlanRestoreRequest,
-) -> Result<Option<&'a DataCopy>, Refusal> {
+) -> Result<Option<&'a DataCopy>, PlanError> {
     let name = &request.name;
     let mut matching = Vec::from_iter(inventory.copies().filter(|it| {
         (listed_name(it) == name || it.id == *name)
@@ -178,7 +178,7 @@ fn find<'a>(
             now: None,
         }
         .offers(&matching, None);
-        return Err(Refusal::SeveralCopies {
+        return Err(PlanError::SeveralCopies {
             name: name.clone(),
             offers,
         });
@@ -191,7 +191,7 @@ fn find<'a>(
 pub(crate) fn copy<'a>(
     inventory: &'a Inventory,
     request: &'a PlanRestoreRequest,
-) -> Result<Option<Giving<'a>>, Refusal> {
+) -> Result<Option<Giving<'a>>, PlanError> {
     let Some(source) = find(inventory, request)? else {
         return Ok(None);
     };
@@ -218,7 +218,7 @@ pub(crate) fn copy<'a>(
         (_, Some(origin)) => Some(origin),
         (several, None) => {
             let nodes = hostnames(several);
-            return Err(Refusal::SeveralInUse {
+            return Err(PlanError::SeveralInUse {
                 name: name.to_owned(),
                 nodes,
             });
@@ -246,7 +246,7 @@ pub(crate) fn copy<'a>(
 }
 
 /// Fails if `source` has its slots already, and has taken its name from a copy with other writes.
-fn check_is_meant(inventory: &Inventory, source: &DataCopy) -> Result<(), Refusal> {
+fn check_is_meant(inventory: &Inventory, source: &DataCopy) -> Result<(), PlanError> {
     let own = inventory.record(&source.name, &source.id);
     let Some(used) = own.filter(|it| it.bindings.iter().any(|it| !it.disputed)) else {
         return Ok(());
@@ -261,7 +261,7 @@ fn check_is_meant(inventory: &Inventory, source: &DataCopy) -> Result<(), Refusa
         inventory,
         now: None,
     };
-    Err(Refusal::AlreadyInUse {
+    Err(PlanError::AlreadyInUse {
         slots: slot_names(&slots_of(used)),
         name: used.name().to_owned(),
         host: used.hostname.clone(),
@@ -275,10 +275,10 @@ fn check_name_is_free(
     inventory: &Inventory,
     (name, source): (&str, &DataCopy),
     holder: Option<&ClusterVolume>,
-) -> Result<(), Refusal> {
+) -> Result<(), PlanError> {
     let host = &source.hostname;
     if !source.is_available() {
-        return Err(Refusal::NodeNotReady { host: host.clone() });
+        return Err(PlanError::NodeNotReady { host: host.clone() });
     }
     let mut named = inventory.named(name).iter();
     let Some(other) = named.find(|it| it.node_id == source.node_id && !it.missing) else {
@@ -286,7 +286,7 @@ fn check_name_is_free(
     };
     let slots = slot_names(&slots_of(other));
     if !other.bindings.is_empty() && holder.is_none_or(|it| it.id != other.id) {
-        return Err(Refusal::NameTaken {
+        return Err(PlanError::NameTaken {
             slots,
             name: name.to_owned(),
             host: host.clone(),

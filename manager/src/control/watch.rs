@@ -47,10 +47,10 @@ pub(super) fn for_manager(
     peer: PeerIdentity,
 ) -> MessageStream {
     Box::pin(messages.map(move |message| {
-        let standing = store
+        let role = store
             .state()
             .effective_role(&peer.node_id, peer.role, peer.as_of);
-        if standing == Some(NodeRole::Manager) {
+        if role == Some(NodeRole::Manager) {
             return message;
         }
         let reason = format!("node {} is no longer a manager", peer.node_id);

@@ -176,7 +176,7 @@ pub struct Otlp {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
     /// The driver is unknown.
-    #[error("log driver {:?} is not available: {}", .0, way_out(.0).unwrap_or(ANY_WAY_OUT))]
+    #[error("log driver {:?} is not available: {}", .0, alternative(.0).unwrap_or(ANY_ALTERNATIVE))]
     Driver(String),
     /// The driver has no such option.
     #[error(
@@ -199,11 +199,11 @@ pub enum LogError {
     },
 }
 
-const ANY_WAY_OUT: &str = "use json-file, local, none, journald, syslog, gelf or otlp; an OpenTelemetry Collector behind otlp reaches most other destinations";
+const ANY_ALTERNATIVE: &str = "use json-file, local, none, journald, syslog, gelf or otlp; an OpenTelemetry Collector behind otlp reaches most other destinations";
 
 /// Says how to reach the destination of one of Docker's drivers or of a plugin. `None` for any other name.
 #[must_use]
-pub fn way_out(driver: &str) -> Option<&'static str> {
+pub fn alternative(driver: &str) -> Option<&'static str> {
     Some(match driver {
         "fluentd" => {
             "use the driver syslog or otlp, with the input of that protocol in Fluentd or Fluent Bit"
@@ -214,7 +214,7 @@ pub fn way_out(driver: &str) -> Option<&'static str> {
         _ if driver.contains("loki") => {
             "use the driver otlp, with the option otlp-endpoint=http://LOKI:3100/otlp"
         }
-        _ if driver == "etwlogs" || driver.contains(['/', ':']) => ANY_WAY_OUT,
+        _ if driver == "etwlogs" || driver.contains(['/', ':']) => ANY_ALTERNATIVE,
         _ => return None,
     })
 }

@@ -128,7 +128,7 @@ impl<'a> Rehearsal<'a> {
                     .iter()
                     .any(|it| is_external(&it.driver, &it.options))
         };
-        let has_way_out = |network: &&&Network| {
+        let has_egress = |network: &&&Network| {
             spec.networks.iter().any(|it| it.target == network.id)
                 && network.is(|it| match it.kind() {
                     Driver::Overlay => false,
@@ -143,7 +143,7 @@ impl<'a> Rehearsal<'a> {
         obstacle(spec)
             .or_else(|| Some(mounts_external(external.find(is_mounted)?.name())))
             .or_else(|| {
-                let name = self.networks.iter().find(has_way_out)?.name();
+                let name = self.networks.iter().find(has_egress)?.name();
                 Some(format!(
                     "is on the network {name}, which leads out of the host"
                 ))

@@ -166,7 +166,7 @@ fn decide_among(all: &[Evidence], among: &[usize]) -> Verdict {
             .map(|id| data_of(all, id).unwrap_or_else(|lost| lost));
         Verdict::Diverged(best.collect())
     };
-    let current = volumes(&standing(all, among));
+    let current = volumes(&unsuperseded(all, among));
     let winner = match Vec::from_iter(current.iter().copied())[..] {
         [winner] => winner,
         [] => {
@@ -184,7 +184,7 @@ fn decide_among(all: &[Evidence], among: &[usize]) -> Verdict {
         .iter()
         .map(|at| &all[*at])
         .all(|it| it.choice == Choice::None && it.ancestry.ancestors.is_empty());
-    let mut displaced = standing(all, &others);
+    let mut displaced = unsuperseded(all, &others);
     displaced.retain(|at| began_empty && all[*at].is_backup());
     match data_of(all, winner) {
         // A volume that merely appeared in the slot must not pass for the data of a backup.
@@ -199,7 +199,7 @@ fn decide_among(all: &[Evidence], among: &[usize]) -> Verdict {
 }
 
 /// Returns those of `among` that have the slot, and that no other supersedes.
-fn standing(all: &[Evidence], among: &[usize]) -> Vec<usize> {
+fn unsuperseded(all: &[Evidence], among: &[usize]) -> Vec<usize> {
     let is_superseded = |one: &Evidence| among.iter().any(|other| all[*other].supersedes(one));
     let found = among.iter().copied();
     found

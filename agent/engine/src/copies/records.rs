@@ -10,7 +10,7 @@ use swarm_proto::v1::{
 };
 use swarm_proto::volume_record::{RECOVERY, volume_id};
 
-pub use self::promotion::{Promotion, Refusal, Source, check_gives_way, plan_promotions};
+pub use self::promotion::{Promotion, PromotionError, Source, check_gives_way, plan_promotions};
 
 /// Maximum length of a volume name, which is also a directory name.
 pub(crate) const NAME_MAX: usize = 255;

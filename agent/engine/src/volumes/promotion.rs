@@ -6,7 +6,7 @@ use swarm_proto::v1::{PromotedCopy, StoredStandby, Volume, VolumeRole};
 use swarm_proto::volume_record::RECOVERY;
 
 use super::{Result, Volumes, cannot, rules};
-use crate::copies::records::{self, Aside, Refusal, Source};
+use crate::copies::records::{self, Aside, PromotionError, Source};
 use crate::error::ContainerError;
 
 /// The result of a promotion.
@@ -158,9 +158,9 @@ fn of_standby((id, standby): (&String, &StoredStandby)) -> PromotedCopy {
     }
 }
 
-fn refused(refusal: Refusal) -> ContainerError {
+fn refused(refusal: PromotionError) -> ContainerError {
     match refusal {
-        Refusal::Gone(_) => ContainerError::not_found(refusal.to_string()),
+        PromotionError::Gone(_) => ContainerError::not_found(refusal.to_string()),
         _ => ContainerError::conflict(refusal.to_string()),
     }
 }

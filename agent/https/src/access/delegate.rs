@@ -7,16 +7,16 @@ use swarm_proto::v1::ForwardAuth;
 
 use super::Grant;
 use crate::access_log::Entry;
-use crate::answer::{MALFORMED, Refusal};
 use crate::body::RequestBody;
 use crate::client::Client;
 use crate::exchange::Content;
 use crate::forward::Forwarding;
 use crate::headers::{self, Kind};
 use crate::limits::AUTH_TIMEOUT;
+use crate::own_response::{MALFORMED, RequestError};
 use crate::route::Route;
 
-const UNAVAILABLE: Refusal = (
+const UNAVAILABLE: RequestError = (
     StatusCode::SERVICE_UNAVAILABLE,
     "the route's authentication service does not respond",
 );
@@ -29,7 +29,7 @@ pub async fn ask(
     head: &Parts,
     entry: &mut Entry,
     grant: &mut Grant,
-) -> Result<Option<Response<Content>>, Refusal> {
+) -> Result<Option<Response<Content>>, RequestError> {
     let table = client.shared.table.load_full();
     let route = table.route_to(&auth.service, auth.port).cloned();
     let route = route.ok_or(UNAVAILABLE)?;
@@ -49,17 +49,17 @@ pub async fn ask(
     } else if !response.status().is_success() {
         return Ok(Some(response));
     }
-    let (answer, content) = response.into_parts();
+    let (head, content) = response.into_parts();
     tokio::spawn(content.discard());
     for name in auth.headers.iter().flat_map(|it| it.parse::<HeaderName>()) {
-        for value in answer.headers.get_all(&name) {
+        for value in head.headers.get_all(&name) {
             grant.request_headers.append(&name, value.clone());
         }
     }
     // The service may have renewed the session.
     grant
         .cookies
-        .extend(answer.headers.get_all(SET_COOKIE).iter().cloned());
+        .extend(head.headers.get_all(SET_COOKIE).iter().cloned());
     Ok(None)
 }
 

@@ -37,22 +37,22 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let pids = hosts.iter().map(|host| Ok(cluster.swarmd(host)?.as_raw()));
     let pids: Vec<i32> = pids.collect::<Result<_>>()?;
     let mut section = Section::with_percentiles("200 people wait for a service");
-    let mut figures: BTreeMap<&str, Samples> = BTreeMap::new();
+    let mut results: BTreeMap<&str, Samples> = BTreeMap::new();
     for _ in 0..bench.rounds {
         let (before, start) = (cpu_of(&pids)?, Instant::now());
         let late = block_on(wait(service.trim(), Duration::from_secs_f64(bench.seconds)))?;
         let cores = (cpu_of(&pids)? - before) / start.elapsed().as_secs_f64();
-        figures
+        results
             .entry("cores of all managers")
             .or_default()
             .push(cores);
-        figures
+        results
             .entry("longest answer, in ms")
             .or_default()
             .push(late.as_secs_f64() * 1e3);
     }
     let goals = BTreeMap::from([("cores of all managers", Goal::AtMost(0.5))]);
-    for (name, samples) in &figures {
+    for (name, samples) in &results {
         section.add_samples(name, samples, goals.get(name).copied());
     }
     section.note(format!(

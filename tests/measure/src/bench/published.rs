@@ -77,8 +77,8 @@ pub(super) fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     });
     measured.map_err(|_| anyhow::anyhow!("the client has panicked"))??;
     let mut section = Section::with_percentiles("Published ports, one connection after the other");
-    for (figures, unit) in [(&rates, "connections/s"), (&times, "µs to the first byte")] {
-        for (samples, (name, ..)) in figures.iter().zip(PATHS) {
+    for (results, unit) in [(&rates, "connections/s"), (&times, "µs to the first byte")] {
+        for (samples, (name, ..)) in results.iter().zip(PATHS) {
             section.add_samples(&format!("{unit}, {name}"), samples, None);
         }
     }

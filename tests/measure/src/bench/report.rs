@@ -111,7 +111,7 @@ pub struct Section {
     rows: Vec<Vec<String>>,
     notes: Vec<String>,
     headlines: Vec<Headline>,
-    figures: serde_json::Map<String, Value>,
+    results: serde_json::Map<String, Value>,
     conditions: Option<Conditions>,
 }
 
@@ -125,7 +125,7 @@ impl Section {
             rows: Vec::new(),
             notes: Vec::new(),
             headlines: Vec::new(),
-            figures: serde_json::Map::new(),
+            results: serde_json::Map::new(),
             conditions: None,
         }
     }
@@ -169,7 +169,7 @@ impl Section {
 
     /// Records a value that appears only in the JSON output.
     pub fn value(&mut self, name: &str, value: Value) {
-        self.figures.insert(name.to_owned(), value);
+        self.results.insert(name.to_owned(), value);
     }
 
     /// Adds a note below the table.
@@ -251,7 +251,7 @@ impl Report {
             .iter()
             .map(|section| {
                 let value = json!({
-                    "figures": section.figures,
+                    "figures": section.results,
                     "notes": section.notes,
                     "machine": section.conditions.as_ref().map(Conditions::json),
                 });

@@ -48,7 +48,7 @@ fn condition(
     let allowance = peer.map_or(0, |peer| ROUND_TRIPS * peer.distance);
     let dead_limit = DEAD_LIMIT + allowance;
     let is_announced = |since: Option<&u64>| {
-        since > Some(&dead_limit) && peer.is_none_or(|peer| peer.heard_for > dead_limit)
+        since > Some(&dead_limit) && peer.is_none_or(|peer| peer.reachable_for > dead_limit)
     };
     if is_announced(caller.dead_for.get(task)) {
         return Some(Condition::Dead);

@@ -35,7 +35,7 @@ pub struct Peer {
     /// Time since `path` last changed.
     pub path_for: u64,
     /// Time for which every announcement of the node's agent would have arrived.
-    pub heard_for: u64,
+    pub reachable_for: u64,
     /// Whether the detector knows the round-trip time: the node has replied, and no pause of the
     /// caller delayed the last reply.
     pub is_measured: bool,
@@ -69,8 +69,8 @@ impl Peer {
         } else {
             0
         };
-        self.heard_for = if loss == Some(0) && host.is_some_and(|host| hosts[host].is_running) {
-            self.heard_for + elapsed
+        self.reachable_for = if loss == Some(0) && host.is_some_and(|host| hosts[host].is_running) {
+            self.reachable_for + elapsed
         } else {
             0
         };

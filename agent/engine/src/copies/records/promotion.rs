@@ -66,7 +66,7 @@ impl Promotion {
 
 /// Why copies cannot be promoted. Each variant has the name of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum PromotionError {
     /// The node no longer has the copy.
     #[error("the copy of volume {0} is gone; run the command again")]
     Gone(String),
@@ -97,7 +97,7 @@ pub fn plan_promotions(
     volumes: &[Volume],
     standbys: &BTreeMap<String, StoredStandby>,
     is_used: impl Fn(&str) -> bool,
-) -> Result<Vec<Promotion>, Refusal> {
+) -> Result<Vec<Promotion>, PromotionError> {
     let (mut names, mut standby_ids, mut plan) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
     for copy in copies {
         let named = volumes.iter().find(|it| it.name == copy.name);
@@ -113,7 +113,7 @@ pub fn plan_promotions(
             }
         };
         if !is_distinct || !names.insert(copy.name.clone()) {
-            return Err(Refusal::Twice(copy.name.clone()));
+            return Err(PromotionError::Twice(copy.name.clone()));
         }
         let in_the_way = named.filter(|_| !has_name);
         if let Some(other) = in_the_way {
@@ -134,24 +134,28 @@ pub fn plan_promotions(
 ///
 /// # Errors
 /// Returns why it may not.
-pub fn check_gives_way(volume: &Volume, displaces: &str, is_used: bool) -> Result<(), Refusal> {
+pub fn check_gives_way(
+    volume: &Volume,
+    displaces: &str,
+    is_used: bool,
+) -> Result<(), PromotionError> {
     let is_needed = volume.role() == VolumeRole::Active
         && !has_lost_slots(volume)
         && !matches!(&*volume.reserved_for, "" | RECOVERY);
     if is_needed && volume.id() != displaces {
-        return Err(Refusal::HasSlots(volume.name.clone()));
+        return Err(PromotionError::HasSlots(volume.name.clone()));
     }
     check_renamable(volume, is_used)
 }
 
-fn check_renamable(volume: &Volume, is_used: bool) -> Result<(), Refusal> {
+fn check_renamable(volume: &Volume, is_used: bool) -> Result<(), PromotionError> {
     let name = volume.name.clone();
     match volume.role() {
         // Its users only read.
         VolumeRole::Superseded => Ok(()),
-        VolumeRole::Moving | VolumeRole::Frozen => Err(Refusal::Moving(name)),
-        VolumeRole::Active if !is_plain(volume) => Err(Refusal::NotPlain(name)),
-        VolumeRole::Active if is_used => Err(Refusal::InUse(name)),
+        VolumeRole::Moving | VolumeRole::Frozen => Err(PromotionError::Moving(name)),
+        VolumeRole::Active if !is_plain(volume) => Err(PromotionError::NotPlain(name)),
+        VolumeRole::Active if is_used => Err(PromotionError::InUse(name)),
         VolumeRole::Active => Ok(()),
     }
 }
@@ -162,7 +166,7 @@ fn source(
     named: Option<&Volume>,
     volumes: &[Volume],
     standbys: &BTreeMap<String, StoredStandby>,
-) -> Result<Option<Source>, Refusal> {
+) -> Result<Option<Source>, PromotionError> {
     let promoted = named.and_then(|it| promoted_serial(it, ancestor(copy)));
     let found = if !copy.local_name.is_empty() {
         // It gets its new name before its new record.
@@ -181,7 +185,7 @@ fn source(
         newest.filter(|it| promoted < Some(it.serial))
     };
     match (found, promoted) {
-        (None, None) => Err(Refusal::Gone(copy.name.clone())),
+        (None, None) => Err(PromotionError::Gone(copy.name.clone())),
         _ => Ok(found.cloned().map(Source::Volume)),
     }
 }

@@ -18,17 +18,19 @@ impl Group<'_> {
         let Some(first) = tasks.first().filter(|_| self.needs.invalid.is_none()) else {
             return tasks;
         };
-        let homes = slot_nodes::of(first);
-        if homes.is_empty() {
+        let former_nodes = slot_nodes::of(first);
+        if former_nodes.is_empty() {
             return tasks;
         }
         let (state, free) = (self.state, self.slots_without_preference(first));
         tasks.retain(|task| {
-            let home = homes.get(&task.slot).filter(|id| state.node(id).is_some());
-            let Some(home) = home.filter(|_| !free.contains(&task.slot)) else {
+            let former_node = former_nodes
+                .get(&task.slot)
+                .filter(|id| state.node(id).is_some());
+            let Some(former_node) = former_node.filter(|_| !free.contains(&task.slot)) else {
                 return true;
             };
-            let node = self.scheduler.index(home);
+            let node = self.scheduler.index(former_node);
             if self.room(node).is_ok() {
                 self.assign(task, node);
             } else if self.needs_room_of_predecessor(task, node, false) {

@@ -2,7 +2,7 @@
 
 /// A request that is ambiguous or cannot be met. `name` is that of the volume.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum PlanError {
     #[error("this node knows of no volume {name} on node {node}")]
     NoVolume { name: String, node: String },
     #[error("several nodes have a volume {name}: choose with --node ({nodes})")]

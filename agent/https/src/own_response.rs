@@ -4,14 +4,14 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, LOCATION, WWW_AUTHE
 use http::{Response, StatusCode};
 
 /// Why the proxy refuses a request, or cannot serve it: the status, and a sentence for the client.
-pub type Refusal = (StatusCode, &'static str);
+pub type RequestError = (StatusCode, &'static str);
 
-pub const MALFORMED: Refusal = (
+pub const MALFORMED: RequestError = (
     StatusCode::BAD_REQUEST,
     "the host name or the path is invalid",
 );
 
-pub fn refusal((status, why): Refusal) -> Response<String> {
+pub fn error((status, why): RequestError) -> Response<String> {
     let mut response = text(status, format!("{status}: {why}\n"));
     if status == StatusCode::UNAUTHORIZED {
         let challenge = HeaderValue::from_static(r#"Basic realm="restricted", charset="UTF-8""#);
@@ -21,7 +21,7 @@ pub fn refusal((status, why): Refusal) -> Response<String> {
 }
 
 /// Redirects to `address`, which has no scheme.
-pub fn redirect(address: &str) -> Result<Response<String>, Refusal> {
+pub fn redirect(address: &str) -> Result<Response<String>, RequestError> {
     let location = HeaderValue::try_from(format!("https://{address}")).map_err(|_| MALFORMED)?;
     let mut response = text(
         StatusCode::PERMANENT_REDIRECT,
@@ -32,7 +32,7 @@ pub fn redirect(address: &str) -> Result<Response<String>, Refusal> {
 }
 
 /// Tells a load balancer whether to send clients here.
-pub fn health(is_ready: bool) -> Result<Response<String>, Refusal> {
+pub fn health(is_ready: bool) -> Result<Response<String>, RequestError> {
     if !is_ready {
         let why = "this node has not received its certificates from a manager";
         return Err((StatusCode::SERVICE_UNAVAILABLE, why));
