@@ -87,6 +87,18 @@ pub(crate) struct Pass<'a> {
     pub(crate) decision: &'a mut Decision,
 }
 
+/// Which of a slot's wanted tasks stay.
+struct Choice<'a> {
+    /// The task that has the current spec.
+    keep_clean: Option<&'a Arc<Task>>,
+    /// The task that is outdated or has to move.
+    keep_dirty: Option<&'a Arc<Task>>,
+    stopped_now: Vec<&'a Arc<Task>>,
+    /// Whether a task keeps the slot on a down node. No other task then starts in the slot, not
+    /// even for an update.
+    is_held_on_down_node: bool,
+}
+
 impl<'a> Pass<'a> {
     pub(crate) fn new(
         state: &'a State,
@@ -241,40 +253,13 @@ impl<'a> Pass<'a> {
             self.decision.wake(until);
             may_start = false;
         }
-        let (mut clean, mut dirty): (Vec<_>, Vec<_>) = (Vec::new(), Vec::new());
-        let mut stopped_now = Vec::new();
-        for &task in tasks.iter().filter(|task| is_wanted(task)) {
-            if Bug::SlotTwice.enabled()
-                && is_live(task)
-                && enforcer::must_leave(self.state, task, self.constraints_of(task))
-            {
-                continue;
-            }
-            let is_moving = enforcer::is_moving(self.state, task, self.constraints_of(task));
-            let is_kept = self.keeps(task);
-            // While a task keeps its slot on a down node, start no other task in the slot, not even
-            // for an update.
-            may_start &= !is_kept;
-            let stays = is_kept || self.may_stay(task, &tasks, is_moving);
-            if !is_live(task) || !stays {
-                stopped_now.push(task);
-            } else if is_moving || self.is_dirty(task) {
-                dirty.push(task);
-            } else {
-                clean.push(task);
-            }
-        }
-        // Keep only one live task, or two while a new task must start before the old one stops.
-        let keep_clean = take_best(&mut clean);
-        let mut keep_dirty = take_best(&mut dirty);
-        stopped_now.append(&mut clean);
-        stopped_now.append(&mut dirty);
-        if let (Some(new), Some(old)) = (keep_clean, keep_dirty)
-            && self.old_may_go(old, new, &tasks)
-        {
-            stopped_now.push(old);
-            keep_dirty = None;
-        }
+        let Choice {
+            keep_clean,
+            keep_dirty,
+            stopped_now,
+            is_held_on_down_node,
+        } = self.choose(&tasks);
+        may_start &= !is_held_on_down_node;
         group.extend(
             stopped_now
                 .iter()
@@ -313,6 +298,49 @@ impl<'a> Pass<'a> {
         slot.touched = !group.is_empty();
         self.decision.push(group);
         slot
+    }
+
+    /// Chooses which of a slot's wanted tasks stay.
+    fn choose(&mut self, tasks: &[&'a Arc<Task>]) -> Choice<'a> {
+        let mut is_held_on_down_node = false;
+        let (mut clean, mut dirty): (Vec<_>, Vec<_>) = (Vec::new(), Vec::new());
+        let mut stopped_now = Vec::new();
+        for &task in tasks.iter().filter(|task| is_wanted(task)) {
+            if Bug::SlotTwice.enabled()
+                && is_live(task)
+                && enforcer::must_leave(self.state, task, self.constraints_of(task))
+            {
+                continue;
+            }
+            let is_moving = enforcer::is_moving(self.state, task, self.constraints_of(task));
+            let is_kept = self.keeps(task);
+            is_held_on_down_node |= is_kept;
+            let stays = is_kept || self.may_stay(task, tasks, is_moving);
+            if !is_live(task) || !stays {
+                stopped_now.push(task);
+            } else if is_moving || self.is_dirty(task) {
+                dirty.push(task);
+            } else {
+                clean.push(task);
+            }
+        }
+        // Keep only one live task, or two while a new task must start before the old one stops.
+        let keep_clean = take_best(&mut clean);
+        let mut keep_dirty = take_best(&mut dirty);
+        stopped_now.append(&mut clean);
+        stopped_now.append(&mut dirty);
+        if let (Some(new), Some(old)) = (keep_clean, keep_dirty)
+            && self.old_may_go(old, new, tasks)
+        {
+            stopped_now.push(old);
+            keep_dirty = None;
+        }
+        Choice {
+            keep_clean,
+            keep_dirty,
+            stopped_now,
+            is_held_on_down_node,
+        }
     }
 
     /// Returns whether nothing requires a wanted task of the slot to stop now.

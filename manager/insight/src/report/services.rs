@@ -112,25 +112,7 @@ fn check_service(
                 found[finding].raise(group.severity);
                 finding
             }
-            Cause::Own(code) => {
-                let advice = advice::for_replicas(code, service.name(), &first.state.diagnosis);
-                let finding = found.add(code, objects::service(service), text, advice);
-                found[finding].set_severity(group.severity);
-                let restarts = first
-                    .task()
-                    .map_or(0, |task| restarts_in_a_row(task, &first.tasks));
-                if code.is_failure() && restarts > 1 {
-                    found[finding].detail(format!("{}: {restarts} restarts in a row", first.name));
-                }
-                let mut failed = group.replicas.iter().flat_map(|one| failures(&one.tasks));
-                let log = failed
-                    .find_map(|task| facts.log(task))
-                    .filter(|_| code.is_failure());
-                for line in log.into_iter().flatten() {
-                    found[finding].detail(format!("| {line}"));
-                }
-                finding
-            }
+            Cause::Own(code) => add_own(facts, service, &group, code, text, found),
         };
         for task in group.replicas.iter().filter_map(|replica| replica.task()) {
             found[finding].affects_task(state, task);
@@ -154,6 +136,36 @@ fn check_service(
         }
     }
     causes
+}
+
+/// Adds the finding for replicas whose problem lies in their own service, with the end of a failed
+/// task's log.
+fn add_own(
+    facts: &Facts,
+    service: &Service,
+    group: &Group<'_>,
+    code: Code,
+    text: String,
+    found: &mut Findings,
+) -> Handle {
+    let first = group.replicas[0];
+    let advice = advice::for_replicas(code, service.name(), &first.state.diagnosis);
+    let finding = found.add(code, objects::service(service), text, advice);
+    found[finding].set_severity(group.severity);
+    let restarts = first
+        .task()
+        .map_or(0, |task| restarts_in_a_row(task, &first.tasks));
+    if code.is_failure() && restarts > 1 {
+        found[finding].detail(format!("{}: {restarts} restarts in a row", first.name));
+    }
+    let mut failed = group.replicas.iter().flat_map(|one| failures(&one.tasks));
+    let log = failed
+        .find_map(|task| facts.log(task))
+        .filter(|_| code.is_failure());
+    for line in log.into_iter().flatten() {
+        found[finding].detail(format!("| {line}"));
+    }
+    finding
 }
 
 /// Groups the unhealthy replicas by cause.
