@@ -49,17 +49,17 @@ pub async fn ask(
     } else if !response.status().is_success() {
         return Ok(Some(response));
     }
-    let (head, content) = response.into_parts();
+    let (granted, content) = response.into_parts();
     tokio::spawn(content.discard());
     for name in auth.headers.iter().flat_map(|it| it.parse::<HeaderName>()) {
-        for value in head.headers.get_all(&name) {
+        for value in granted.headers.get_all(&name) {
             grant.request_headers.append(&name, value.clone());
         }
     }
     // The service may have renewed the session.
     grant
         .cookies
-        .extend(head.headers.get_all(SET_COOKIE).iter().cloned());
+        .extend(granted.headers.get_all(SET_COOKIE).iter().cloned());
     Ok(None)
 }
 
