@@ -98,7 +98,7 @@ pub(super) fn check(
     };
     let name = service.name();
     if let Some(message) = held(view, service) {
-        return report_held(view, service, status, &message, found);
+        return report_held(view, service, status, message, found);
     }
     if is_in_progress(service) && status.blocked && !status.awaited_member.is_empty() {
         let advice = format!("make {} serve again", status.awaited_member);
