@@ -17,6 +17,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use futures::stream::{self, StreamExt as _};
 use http::StatusCode;
 use parking_lot::Mutex;
+use prost_types::Timestamp;
 use swarm_docker_api::time::{parse_time, time};
 use swarm_node_client::retained_logs::Found;
 use swarm_proto::names::task_position;
@@ -148,16 +149,14 @@ impl LogQuery {
 }
 
 /// Returns the time left until `at`; zero if it has passed.
-fn time_until(at: &prost_types::Timestamp) -> Duration {
+fn time_until(at: &Timestamp) -> Duration {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     since_epoch(at).saturating_sub(now.unwrap_or_default())
 }
 
 /// Formats a line's timestamp with nine decimal places, as Docker does in logs.
 fn exact_time(line: &LogLine) -> String {
-    let whole = line
-        .timestamp
-        .map(|at| prost_types::Timestamp { nanos: 0, ..at });
+    let whole = line.timestamp.map(|at| Timestamp { nanos: 0, ..at });
     let nanos = line.timestamp.map_or(0, |at| at.nanos);
     format!("{}.{nanos:09}Z", time(whole.as_ref()).trim_end_matches('Z'))
 }
@@ -186,7 +185,11 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
     };
     // A client that asks for slots inspects no task, so it also accepts a line without one.
     let no_task = readers.with_slots.then(Task::default);
-    let omissions = stream::iter(omissions(&ended, tasks.first().or(no_task.as_ref())));
+    let omissions = stream::iter(omissions(
+        &ended,
+        tasks.first().or(no_task.as_ref()),
+        readers.began,
+    ));
     let known: HashSet<String> = ended
         .tasks
         .iter()
@@ -222,7 +225,7 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
 
 /// Returns remarks about the logs that `ended` lacks. Clients require a task for each line, so they
 /// are attributed to the oldest ended task, or else to `other`.
-fn omissions(ended: &Found, other: Option<&Task>) -> Vec<(String, LogLine)> {
+fn omissions(ended: &Found, other: Option<&Task>, at: Timestamp) -> Vec<(String, LogLine)> {
     let oldest = ended.tasks.last();
     let Some(task) = oldest.map(|(_, task)| task).or(other) else {
         return Vec::new();
@@ -236,7 +239,7 @@ fn omissions(ended: &Found, other: Option<&Task>) -> Vec<(String, LogLine)> {
     });
     let texts = ended.failures.iter().chain(&truncation);
     texts
-        .map(|text| (details(task, false), remark(text)))
+        .map(|text| (details(task, false), remark(text, at)))
         .collect()
 }
 
@@ -285,6 +288,9 @@ struct Readers {
     with_slots: bool,
     /// Whether a log was interrupted and could not be resumed.
     is_cut_off: Arc<AtomicBool>,
+    /// When the request arrived. A remark about a missing log has this time, because a client that
+    /// follows the log afterwards skips the lines that are older than the last one it has printed.
+    began: Timestamp,
 }
 
 /// A client for a node, or the error from connecting to it.
@@ -310,6 +316,7 @@ impl Readers {
             with_slots: req.query.flag("slots"),
             nodes: Arc::default(),
             is_cut_off: Arc::default(),
+            began: SystemTime::now().into(),
         }
     }
 
@@ -361,7 +368,6 @@ impl Readers {
             tail_from_until: true,
             ..request
         };
-        let began = SystemTime::now().into();
         let batches = match self.batches(&task.node_id, request.clone()).await {
             Ok(Some(batches)) => Ok(batches),
             Ok(None) => return Ok(None),
@@ -378,7 +384,7 @@ impl Readers {
         let lines = resumed(
             batches,
             request,
-            began,
+            self.began,
             reopen,
             Arc::clone(&self.is_cut_off),
         );
@@ -418,7 +424,13 @@ impl Readers {
         let opening = async move {
             let lines = self.opened(&task, request, unreachable).await;
             lines.unwrap_or_else(|error| {
-                Some(stream::iter([(details(&task, self.with_slots), unreadable(&error))]).boxed())
+                Some(
+                    stream::iter([(
+                        details(&task, self.with_slots),
+                        unreadable(&error, self.began),
+                    )])
+                    .boxed(),
+                )
             })
         };
         let lines = stream::once(opening).filter_map(ready);
@@ -518,7 +530,7 @@ mod tests {
     fn line(seconds: i64, text: &'static str) -> (String, LogLine) {
         let line = LogLine {
             stderr: text.starts_with('!'),
-            timestamp: Some(prost_types::Timestamp { seconds, nanos: 7 }),
+            timestamp: Some(Timestamp { seconds, nanos: 7 }),
             data: text.into(),
         };
         ("a=1".to_owned(), line)
@@ -530,9 +542,9 @@ mod tests {
             tasks: vec![(Duration::from_secs(60), Task::default())],
             ..Found::default()
         };
-        assert!(omissions(&ended, None).is_empty());
+        assert!(omissions(&ended, None, Timestamp::default()).is_empty());
         ended.truncated = true;
-        let (_, line) = omissions(&ended, None).remove(0);
+        let (_, line) = omissions(&ended, None, Timestamp::default()).remove(0);
         assert!(line.stderr && line.data.ends_with(b"--until 1970-01-01T00:01:00Z`\n"));
     }
 

@@ -183,6 +183,41 @@ fn bash_completes_words_with_colons_and_equals_signs() -> Result<()> {
 }
 
 #[test]
+fn a_followed_log_loses_no_line_of_a_node_that_was_just_cut_off() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let count = "i=0; while :; do echo $((i += 1)); sleep 0.2; done";
+    let flags = "--init --label com.docker.stack.namespace=shop --constraint node.hostname==h2";
+    let line = format!("{flags} {} sh -c {}", busybox(), quote(count));
+    cluster.create_service("h1", "count", 1, &line)?;
+    let directory = cluster.script("h1", "mktemp -d")?;
+    cluster.cut("h1", "h2")?;
+    let commands = [("service", "count"), ("stack", "shop")];
+    for (kind, name) in commands {
+        let follow = format!("timeout 300 swarm {kind} logs -f --raw --tail 1 {name}");
+        cluster.script(
+            "h1",
+            &format!("{follow} >{directory}/{kind} 2>&1 </dev/null &"),
+        )?;
+    }
+    let first = cluster.wait_script("h2", "swarm logs --tail 1 count")?;
+    for (kind, _) in commands {
+        cluster.wait_script(
+            "h1",
+            &format!("grep 'cannot read the task' {directory}/{kind}"),
+        )?;
+    }
+    cluster.heal()?;
+    // The commands have had 3 s to start, and their first attempts take 5 s.
+    for (kind, _) in commands {
+        cluster.wait_script(
+            "h1",
+            &format!("grep -qx $(({first} + 15)) {directory}/{kind}"),
+        )?;
+    }
+    Ok(())
+}
+
+#[test]
 fn logs_and_stats_continue_after_the_node_restarts_swarmd() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
     let count = "i=0; while :; do echo $((i += 1)); sleep 0.2; done";

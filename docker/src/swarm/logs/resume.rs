@@ -133,7 +133,7 @@ pub(super) fn resumed<F: Future<Output = Result<Option<Batches>, ApiError>>>(
             Position::start(request, began),
         ),
         Err(error) => (
-            Some(unreadable(&error)),
+            Some(unreadable(&error, began)),
             State::Interrupted,
             Position::unopened(request, began, Instant::now()),
         ),
@@ -154,9 +154,9 @@ pub(super) fn resumed<F: Future<Output = Result<Option<Batches>, ApiError>>>(
                         let is_new = position.interrupt(opened, now);
                         let state = position.may_retry(now).then_some(State::Interrupted);
                         let lines = match state {
-                            _ if is_new => vec![remark(INTERRUPTED)],
+                            _ if is_new => vec![remark(INTERRUPTED, SystemTime::now().into())],
                             Some(_) => Vec::new(),
-                            None => vec![unreadable(&status.into())],
+                            None => vec![unreadable(&status.into(), SystemTime::now().into())],
                         };
                         (lines, state)
                     }
@@ -167,7 +167,9 @@ pub(super) fn resumed<F: Future<Output = Result<Option<Batches>, ApiError>>>(
                     match opening.await {
                         Ok(batches) => break (Vec::new(), batches.map(State::opened)),
                         Err(_) if position.may_retry(Instant::now()) => {}
-                        Err(error) => break (vec![unreadable(&error)], None),
+                        Err(error) => {
+                            break (vec![unreadable(&error, SystemTime::now().into())], None);
+                        }
                     }
                 },
             };
@@ -180,15 +182,18 @@ pub(super) fn resumed<F: Future<Output = Result<Option<Batches>, ApiError>>>(
 }
 
 /// Builds the remark about a log that cannot be opened.
-pub(super) fn unreadable(error: &ApiError) -> LogLine {
-    remark(&format!("cannot read the task's log: {}", error.message))
+pub(super) fn unreadable(error: &ApiError, at: Timestamp) -> LogLine {
+    remark(
+        &format!("cannot read the task's log: {}", error.message),
+        at,
+    )
 }
 
 /// Builds a synthetic stderr line that tells the user about a missing or interrupted log.
-pub(super) fn remark(text: &str) -> LogLine {
+pub(super) fn remark(text: &str, at: Timestamp) -> LogLine {
     LogLine {
         stderr: true,
-        timestamp: Some(SystemTime::now().into()),
+        timestamp: Some(at),
         data: format!("{}\n", swarm_text::escape(text)).into(),
     }
 }
@@ -276,7 +281,7 @@ mod tests {
                 if Instant::now() < back_at {
                     return Err(down());
                 }
-                let lines = vec![remark("late")];
+                let lines = vec![remark("late", at(10))];
                 Ok(Some(stream::iter([Ok(LogsResponse { lines })]).boxed()))
             };
             let request = LogsRequest {
