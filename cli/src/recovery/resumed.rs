@@ -278,7 +278,7 @@ mod tests {
             ..OneOff::default()
         };
         let hook = Task {
-            one_off: Some(one_off.into()),
+            one_off: Some(one_off),
             ..again
         };
         assert_eq!(fates(&service, hook), [Fate::Repeated]);

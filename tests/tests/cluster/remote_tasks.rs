@@ -186,6 +186,8 @@ fn bash_completes_words_with_colons_and_equals_signs() -> Result<()> {
 fn a_followed_log_loses_no_line_of_a_node_that_was_just_cut_off() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
     let count = "i=0; while :; do echo $((i += 1)); sleep 0.2; done";
+    // The node does not count as down, so each request to it has to time out.
+    cluster.cli("h1", "cluster update --dispatcher-heartbeat 60s")?;
     let flags = "--init --label com.docker.stack.namespace=shop --constraint node.hostname==h2";
     let line = format!("{flags} {} sh -c {}", busybox(), quote(count));
     cluster.create_service("h1", "count", 1, &line)?;
@@ -193,26 +195,27 @@ fn a_followed_log_loses_no_line_of_a_node_that_was_just_cut_off() -> Result<()> 
     cluster.cut("h1", "h2")?;
     let commands = [("service", "count"), ("stack", "shop")];
     for (kind, name) in commands {
-        let follow = format!("timeout 300 swarm {kind} logs -f --raw --tail 1 {name}");
+        let follow = format!("timeout 300 swarm {kind} logs -f -t --raw --tail 1 {name}");
         cluster.script(
             "h1",
             &format!("{follow} >{directory}/{kind} 2>&1 </dev/null &"),
         )?;
     }
-    let first = cluster.wait_script("h2", "swarm logs --tail 1 count")?;
+    let mut starts = Vec::new();
     for (kind, _) in commands {
-        cluster.wait_script(
-            "h1",
-            &format!("grep 'cannot read the task' {directory}/{kind}"),
-        )?;
+        let remark = format!("grep -m1 'cannot read the task' {directory}/{kind}");
+        let remark = cluster.wait_script("h1", &remark)?;
+        let start = remark.split(' ').next().unwrap_or_default().to_owned();
+        // The remark has the time of the request, not that of the timeout.
+        let age = format!("[ $(($(date +%s) - $(date -d {start} +%s))) -ge 4 ]");
+        cluster.script("h1", &age)?;
+        starts.push((kind, start));
     }
     cluster.heal()?;
-    // The commands have had 3 s to start, and their first attempts take 5 s.
-    for (kind, _) in commands {
-        cluster.wait_script(
-            "h1",
-            &format!("grep -qx $(({first} + 15)) {directory}/{kind}"),
-        )?;
+    for (kind, start) in starts {
+        let lines = cluster.wait_script("h2", &format!("swarm logs --since {start} count"))?;
+        let next = lines.lines().next().unwrap_or_default();
+        cluster.wait_script("h1", &format!("grep -q 'Z {next}$' {directory}/{kind}"))?;
     }
     Ok(())
 }
