@@ -10,7 +10,9 @@ use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{JobRun, Node, RunState, Service, Task, TaskState, TaskStatus};
 use swarm_store::State;
 
-use super::view::{created_at, has_ended, is_lost, is_wanted, report, updated_at};
+use super::view::{
+    created_at, ended_by_program, has_ended, is_lost, is_wanted, report, updated_at,
+};
 use super::{Decision, restart};
 use crate::scheduler::volume_affinity::{History as VolumeHistory, next_task};
 
@@ -68,7 +70,9 @@ pub(crate) fn decide(
             continue;
         }
         let node = state.node(&task.node_id);
-        let node_removed = !task.node_id.is_empty() && node.is_none();
+        // An attempt of a replicated job still counts against its restart policy without its node.
+        let is_attempt = task.slot > 0 && ended_by_program(task) && service.is_some_and(counts);
+        let node_removed = !task.node_id.is_empty() && node.is_none() && !is_attempt;
         let never_ran = has_ended(task) && !is_terminal(task.state());
         let leaves = task.desired_state() == TaskState::Remove;
         if node_removed || never_ran || (leaves && has_ended(task)) {

@@ -334,3 +334,23 @@ fn the_task_of_a_global_job_goes_with_its_node() {
     world.managers();
     assert!(world.tasks("s").iter().all(|task| task.node_id != node));
 }
+
+#[test]
+fn removing_a_node_runs_only_the_jobs_again_that_had_not_ended() {
+    use TaskState::{Complete, Failed, Running};
+    for (state, runs_again) in [(Complete, false), (Failed, false), (Running, true)] {
+        let mut world = TestCluster::new(2);
+        world.service("s", 1, |service| {
+            service.spec.as_mut().unwrap().mode = job(1, 1);
+            let policy = task_spec(service).restart.get_or_insert_default();
+            policy.set_condition(RestartCondition::None);
+        });
+        world.settle();
+        let task = world.running("s").remove(0);
+        world.report(&task.id, state);
+        world.settle();
+        world.remove_node(&task.node_id);
+        world.settle_for(60);
+        assert_eq!(!world.running("s").is_empty(), runs_again, "{state:?}");
+    }
+}
