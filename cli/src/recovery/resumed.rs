@@ -52,19 +52,19 @@ impl Fate {
         let rerun = format!("`swarm service update --force {name}`");
         match self {
             Self::Repeated => format!(
-                "the run or the hook of {name} was in progress in the backup, and has been started again; it may also have completed before the loss"
+                "the job or the hook of {name} has been started since the restore; it may also have completed before the loss"
             ),
             Self::Unfinished => format!(
-                "the update or the run of {name} was in progress in the backup, and has not ended yet; follow it with `swarm service ps {name}`"
+                "the update or the run of {name} has not ended yet; follow it with `swarm service ps {name}`"
             ),
             Self::Unknown => format!(
                 "job {name} was in progress in the backup, and its result is lost, so it is shown as failed; check whether it has done its work, and if not, run it again with {rerun}"
             ),
             Self::Failed => format!(
-                "the services run, but job {name}, which was in progress in the backup, has failed: see `swarm service ps --no-trunc {name}`, and run it again with {rerun}"
+                "the services run, but job {name} has failed since the restore: see `swarm service ps --no-trunc {name}`, and run it again with {rerun}"
             ),
             Self::Paused => format!(
-                "the services run, but the update of {name}, which was in progress in the backup, is paused, so its previous version may serve: `swarm why {name}` has the cause"
+                "the services run, but the update of {name} has paused since the restore, so its previous version may serve: `swarm why {name}` has the cause"
             ),
         }
     }
@@ -121,7 +121,8 @@ impl Restored {
             .collect()
     }
 
-    /// Returns the job's run if it began before the restore, had not ended, and has no schedule.
+    /// Returns the job's run if it began before the restore, has not ended before it, and has no
+    /// schedule. A new node reopens the run of a global job.
     fn resumed_run<'a>(&self, service: &'a Service) -> Option<&'a JobRun> {
         let run = service.current_run().filter(|_| !is_scheduled(service))?;
         let began = run.started_at.as_ref().map_or(Duration::ZERO, since_epoch);

@@ -135,7 +135,7 @@ fn a_job_that_was_lost_with_its_node_fails_no_restore() -> Result<()> {
 
     let cluster = Cluster::unformed(1)?;
     let log = cluster.script("h1", &format!("swarm restore --nodes 1 {dir}/backups 2>&1"))?;
-    ensure!(log.contains("the run of migrate was in progress"), "{log}");
+    ensure!(log.contains("the run of migrate has not ended"), "{log}");
     cluster.wait_script("h1", &job_is("Running"))?;
     Ok(())
 }
