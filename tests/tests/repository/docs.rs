@@ -14,14 +14,15 @@ const VENDORED: [&str; 1] = ["node_modules"];
 
 #[test]
 fn relative_links_and_anchors_resolve() {
-    let mut broken = Vec::new();
+    let (mut broken, mut known) = (Vec::new(), HashMap::new());
     for page in pages() {
         for link in links(&read(&page)) {
             let (target, anchor) = resolve(&page, &link);
             let found = match anchor {
-                Some(anchor) if is_markdown(&target) && target.is_file() => {
-                    anchors(&read(&target)).contains(anchor)
-                }
+                Some(anchor) if is_markdown(&target) && target.is_file() => known
+                    .entry(target)
+                    .or_insert_with_key(|target| anchors(&read(target)))
+                    .contains(anchor),
                 _ => target.exists(),
             };
             if !found {
