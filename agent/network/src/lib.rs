@@ -54,6 +54,7 @@ mod naming;
 mod overlay;
 mod proxy;
 mod reconcile;
+mod repeats;
 pub mod request_counter;
 mod sandbox;
 mod sync;

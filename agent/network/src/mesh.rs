@@ -17,7 +17,6 @@ mod path;
 mod peers;
 mod relay_table;
 mod report;
-mod returns;
 mod round;
 mod signals;
 mod state;

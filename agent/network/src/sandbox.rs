@@ -39,8 +39,10 @@ use crate::error::{NetworkError, failed_to, keep_first_error};
 use crate::gateway::{Gateway, RepairReport};
 use crate::host::connections;
 use crate::host::netns::Netns;
+use crate::host::reset::{self, Survivor};
 use crate::model::{Sandbox, SandboxSpec};
 use crate::naming::NetnsDir;
+use crate::repeats::Repeats;
 use crate::sync::{Slots, blocking};
 use crate::tables::Tables;
 
@@ -73,6 +75,8 @@ pub struct Sandboxes {
     builder: SandboxBuilder,
     tables: Arc<Tables>,
     gateway: Arc<Gateway>,
+    /// The ends of the connections whose other end is gone.
+    survivors: Repeats<(Owner, Survivor)>,
 }
 
 impl Sandboxes {
@@ -90,6 +94,7 @@ impl Sandboxes {
             builder,
             tables,
             gateway,
+            survivors: Repeats::default(),
         }
     }
 
@@ -269,9 +274,36 @@ impl Sandboxes {
         let switch =
             move |this: &Self, live: &mut LiveSandbox| live.switch_backends(&this.tables, &gone);
         let switched = self.concurrently(network, |_| true, switch).await;
-        let delete = |this: &Self, live: &mut LiveSandbox| live.delete_stale_flows(&this.tables);
+        let delete = |this: &Self, live: &mut LiveSandbox| {
+            let prompted = live.delete_stale_flows(&this.tables)?;
+            let owner = &live.plan.spec.owner;
+            this.survivors
+                .add(prompted.into_iter().map(|it| (owner.clone(), it)));
+            Ok(())
+        };
         let deleted = self.concurrently(network, LiveSandbox::has_stale_flows, delete);
         switched.and(deleted.await)
+    }
+
+    /// Prompts the survivors again. The answer to the first prompt may have been balanced to a
+    /// backend that is gone too, and an idle connection has no other packet. Never returns.
+    pub async fn repeat_prompts(self: &Arc<Self>) {
+        let prompt = |this: &Self, survivors: &[(Owner, Survivor)]| {
+            for group in survivors.chunk_by(|one, other| one.0 == other.0) {
+                // The sandbox may have been removed.
+                if let Ok(netns) = File::open(this.netns_path(&group[0].0)) {
+                    let ends = Vec::from_iter(group.iter().map(|(_, end)| *end));
+                    reset::prompt(Some(netns.as_fd()), &ends);
+                }
+            }
+            Ok(())
+        };
+        let send = |survivors: Vec<_>| async move {
+            if let Err(error) = blocking(self, move |this| prompt(this, &survivors)).await {
+                tracing::warn!(%error, "cannot prompt idle connections");
+            }
+        };
+        self.survivors.follow(send).await;
     }
 
     /// Ends the TCP connections of all sandboxes whose other end is gone. Holds no sandbox's lock

@@ -16,7 +16,7 @@ const TCP_HEADER: u8 = 20;
 const SYN_ACK: u8 = 0x12;
 
 /// The end of a connection that may have outlived the other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Survivor {
     pub addr: SocketAddr,
     /// The other end, as the survivor knows it.

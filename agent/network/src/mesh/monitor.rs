@@ -15,12 +15,12 @@ use tokio::time::sleep_until;
 
 use super::failures;
 use super::peers::{Peer, Peers};
-use super::returns::Returns;
 use super::signals::{self, Inbox};
 use crate::failover::FailureDetector;
 use crate::host::netns::{self, Netns};
 use crate::host::ping::{Pinger, SMALL};
 use crate::host::watcher::register;
+use crate::repeats::Repeats;
 use crate::tables::Tables;
 use crate::tunnel::Signals;
 
@@ -98,7 +98,10 @@ pub struct Monitor {
     /// Notified when a probe may have become due earlier.
     rescheduled: Notify,
     pub inbox: Inbox,
-    returns: Returns,
+    /// The peers that are reachable again. Both sides then check their connections, because either
+    /// may have ended one meanwhile. One side's verdict is enough: a node that was suspended, or had
+    /// no traffic, may not have noticed the outage.
+    returns: Repeats<Ipv4Addr>,
     path_returned: Arc<Notify>,
     tables: Arc<Tables>,
 }
@@ -112,7 +115,7 @@ impl Monitor {
             sockets: watch::Sender::default(),
             rescheduled: Notify::new(),
             inbox: Inbox::default(),
-            returns: Returns::default(),
+            returns: Repeats::default(),
             path_returned,
             tables,
         }

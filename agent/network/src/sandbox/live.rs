@@ -22,7 +22,7 @@ use crate::gateway::Granted;
 use crate::host::family::Family;
 use crate::host::netns::{self, Netns};
 use crate::host::nft::{Batch, INGRESS_TABLE, POLICY_TABLE};
-use crate::host::reset;
+use crate::host::reset::{self, Survivor};
 use crate::ingress;
 use crate::interfaces::InterfaceNames;
 use crate::model::NetworkView;
@@ -302,7 +302,7 @@ impl LiveSandbox {
         gone: &[IpAddr],
     ) -> Result<(), NetworkError> {
         self.switch_backends(tables, gone)?;
-        self.delete_stale_flows(tables)
+        self.delete_stale_flows(tables).map(drop)
     }
 
     /// The first step of [`Self::sync_load_balancer`]: writes the rules for new connections.
@@ -385,10 +385,11 @@ impl LiveSandbox {
     }
 
     /// The second step of [`Self::sync_load_balancer`]: deletes the conntrack entries of the flows
-    /// that must move to another backend, and resets the connections of lost tasks.
-    pub fn delete_stale_flows(&mut self, tables: &Tables) -> Result<(), NetworkError> {
+    /// that must move to another backend, and resets the connections of lost tasks. Returns the
+    /// ends that it has prompted for that.
+    pub fn delete_stale_flows(&mut self, tables: &Tables) -> Result<Vec<Survivor>, NetworkError> {
         let (Some(stale), Some(balance)) = (self.stale.take(), &self.balance) else {
-            return Ok(());
+            return Ok(Vec::new());
         };
         let (withdrawn, gone) = (stale.withdrawn, &stale.gone | &stale.lost);
         let networks = self.plan.networks();
@@ -428,7 +429,8 @@ impl LiveSandbox {
         deleted.map_err(failed_to(format!(
             "delete the stale conntrack entries of {}",
             self.plan.spec.owner.describe()
-        )))
+        )))?;
+        Ok(survivors)
     }
 }
 

@@ -259,3 +259,39 @@ async fn a_failed_task_is_skipped_by_every_node() {
     cluster.await_backends(&["three"]);
     cluster.lab.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_client_is_reset_although_its_first_prompt_leads_to_a_dead_backend() {
+    let cluster = Cluster::new(false).await;
+    let _listener = within(&cluster.tasks[1], || {
+        TcpListener::bind("0.0.0.0:81").unwrap()
+    });
+    // Returns a table in which only this task is ready. Task 12 is in it only if it is that task.
+    let only = |ready: u8| {
+        let [mut overlay, _] = networks();
+        add_task(&mut overlay, 14, 3);
+        edit(&mut overlay, 14, |row| place(row, 3));
+        for n in 11..=14 {
+            edit(&mut overlay, n, |row| row.ready = n == ready);
+        }
+        if ready != 12 {
+            overlay.endpoints.remove(&task_id(12));
+        }
+        overlay
+    };
+    cluster.lab.set_network(&only(12)).await;
+    let connect = || TcpStream::connect("10.77.0.200:81").unwrap();
+    let mut idle = within(&cluster.tasks[0], connect);
+
+    // As after the restore of an earlier state, the table lists a task that no longer exists.
+    cluster.lab.set_network(&only(14)).await;
+    cluster.lab.set_network(&only(13)).await;
+    let mut last = only(13);
+    last.endpoints.remove(&task_id(14));
+    cluster.lab.set_network(&last).await;
+    idle.set_read_timeout(Some(Duration::from_secs(20)))
+        .unwrap();
+    let error = idle.read(&mut [0]).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+    cluster.lab.end().await;
+}

@@ -1,10 +1,6 @@
-//! Tells both sides when a path between two nodes works again, so that they check their connections.
-//!
-//! Meanwhile either side may have ended a connection without the other one learning of it. One side's
-//! verdict is enough: a node that was suspended, or had no traffic, may not have noticed the outage.
+//! Repeats an announcement or a prompt at growing intervals, because nothing confirms its arrival.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
@@ -13,40 +9,49 @@ use tokio::time::sleep;
 
 use crate::timing::RETURN_DELAYS;
 
-/// The peers whose return has yet to be announced.
-#[derive(Debug, Default)]
-pub struct Returns {
-    peers: Mutex<BTreeSet<Ipv4Addr>>,
+/// The recipients whose repetitions have yet to begin.
+#[derive(Debug)]
+pub struct Repeats<T> {
+    recipients: Mutex<BTreeSet<T>>,
     added: Notify,
 }
 
-impl Returns {
-    /// Records that these peers were unreachable, or may have been.
-    pub fn add(&self, peers: impl IntoIterator<Item = Ipv4Addr>) {
-        let mut pending = self.peers.lock();
-        pending.extend(peers);
+impl<T> Default for Repeats<T> {
+    fn default() -> Self {
+        Self {
+            recipients: Mutex::default(),
+            added: Notify::new(),
+        }
+    }
+}
+
+impl<T: Clone + Ord> Repeats<T> {
+    /// Begins the repetitions for these recipients.
+    pub fn add(&self, recipients: impl IntoIterator<Item = T>) {
+        let mut pending = self.recipients.lock();
+        pending.extend(recipients);
         if !pending.is_empty() {
             self.added.notify_one();
         }
     }
 
-    /// Calls `announce` with the peers that have returned, after each of the [`RETURN_DELAYS`].
+    /// Calls `send` with the added recipients, in order, after each of the [`RETURN_DELAYS`].
     /// Never returns.
-    pub async fn follow<F: Future<Output = ()>>(&self, announce: impl Fn(Vec<Ipv4Addr>) -> F) {
-        let announce = &announce;
-        let repeat = |peers: Vec<Ipv4Addr>| async move {
+    pub async fn follow<F: Future<Output = ()>>(&self, send: impl Fn(Vec<T>) -> F) {
+        let send = &send;
+        let repeat = |recipients: Vec<T>| async move {
             for delay in RETURN_DELAYS {
                 sleep(delay).await;
-                announce(peers.clone()).await;
+                send(recipients.clone()).await;
             }
         };
         let mut running = FuturesUnordered::new();
         loop {
             tokio::select! {
                 () = self.added.notified() => {
-                    let peers = Vec::from_iter(std::mem::take(&mut *self.peers.lock()));
-                    if !peers.is_empty() {
-                        running.push(repeat(peers));
+                    let recipients = Vec::from_iter(std::mem::take(&mut *self.recipients.lock()));
+                    if !recipients.is_empty() {
+                        running.push(repeat(recipients));
                     }
                 }
                 Some(()) = running.next() => {}
@@ -57,6 +62,7 @@ impl Returns {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
     use std::time::Duration;
 
     use tokio::time::{Instant, timeout};
@@ -65,7 +71,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_return_is_announced_several_times_and_postpones_no_other() {
-        let (returns, start) = (Returns::default(), Instant::now());
+        let (returns, start) = (Repeats::<Ipv4Addr>::default(), Instant::now());
         let announced = Mutex::new(Vec::new());
         let follow = returns.follow(|peers| {
             let times = peers
