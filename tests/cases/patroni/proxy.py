@@ -46,6 +46,7 @@ class Member:
         self.name = f"member{number}"
         self.address = f"127.0.1.{number}"
         self.role = role
+        self.state = "running"
         self.has_lease = role == "primary"
         self.checks = 0
         member = self
@@ -58,7 +59,8 @@ class Member:
 
             def do_GET(self):
                 self.do_OPTIONS()
-                status = {"state": "running", "role": member.role, "patroni": {"name": member.name}}
+                role = "primary" if member.state == "stopped" else member.role
+                status = {"state": member.state, "role": role, "patroni": {"name": member.name}}
                 self.wfile.write(json.dumps(status).encode())
 
             def log_message(self, *_):
@@ -200,6 +202,16 @@ def switchover(one, two, three):
         clients.expect("error", "member1 primary", "member2 primary")
 
 
+def primary_starts_read_only(one, two, three):
+    one.state, one.role = "stopped", "replica"
+    clients = Clients()
+    with proxy(one, two, three):
+        one.wait_for_checks(3)
+        one.state, one.role = "running", "primary"
+        clients.wait_for("member1 primary")
+        clients.expect("error", "member1 primary")
+
+
 def primary_stops(one, two, three):
     with proxy(one, two, three):
         wait_for_primary(one)
@@ -231,6 +243,7 @@ for case in (
     start_without_a_primary,
     standbys_return_after_the_start,
     switchover,
+    primary_starts_read_only,
     primary_stops,
     primary_drops_packets,
 ):
