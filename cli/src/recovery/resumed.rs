@@ -138,9 +138,11 @@ impl Restored {
             .iter()
             .any(|it| it.id == task.node_id && it.is_ready());
         let is_lost = task.status.iter().any(|it| it.is_ended_by_host());
+        // A global job's task goes with its node. A numbered slot keeps its failed attempts.
+        let stays = is_on_ready_node || task.slot > 0;
         match task.state() {
+            TaskState::Failed | TaskState::Rejected if stays && !is_lost => Fate::Failed,
             state if !is_on_ready_node || state <= TaskState::Complete => Fate::Unfinished,
-            TaskState::Failed | TaskState::Rejected if !is_lost => Fate::Failed,
             _ => Fate::Unknown,
         }
     }
@@ -261,7 +263,12 @@ mod tests {
             node_id: "lost".to_owned(),
             ..exited
         };
-        assert_eq!(fates(&resumed, on_lost_node), [Fate::Unfinished]);
+        assert_eq!(fates(&resumed, on_lost_node.clone()), [Fate::Unfinished]);
+        let in_slot = Task {
+            slot: 1,
+            ..on_lost_node
+        };
+        assert_eq!(fates(&resumed, in_slot), [Fate::Failed]);
     }
 
     #[test]
