@@ -108,6 +108,7 @@ fn record_log(path: &Path) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; tests/run --full runs it"]
 fn no_output_quotes_a_malformed_secret() -> Result<()> {
     let log = tempfile::NamedTempFile::new()?;
     record_log(log.path())?;
