@@ -1,16 +1,19 @@
 //! The work that was in progress in a restored backup. It may have ended since, and what it needs may
 //! not be back yet, so its failures prove nothing.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::blocker::Blocker;
 use swarm_proto::rollout::{reached, stores};
 use swarm_proto::time::{since_epoch, span};
+use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{JobRun, RunState, Service, Task, TaskState};
 use swarm_store::State;
 
 use super::Decision;
 use super::hold::{Hold, is_held};
+use super::slot::SlotKey;
 use super::view::{ended_by_program, is_live, is_serving, updated_at};
 
 /// How long a service that a job does not name may take to start before the job runs anyway,
@@ -39,11 +42,7 @@ pub(crate) fn awaited(
     decision: &mut Decision,
 ) -> Option<Hold> {
     let is_unfinished = |run: &JobRun| {
-        // A run whose task went with its node counts as failed, until that task is replaced.
-        let is_own_end = |task: &Task| task.run == run.number && ended_by_program(task);
-        let is_interrupted = run.state() == RunState::Failed
-            && !state.tasks_of_service(&service.id).any(|it| is_own_end(it));
-        (run.state() == RunState::Running || is_interrupted)
+        (run.state() == RunState::Running || is_interrupted(state, service, run))
             && run
                 .started_at
                 .iter()
@@ -71,6 +70,25 @@ pub(crate) fn awaited(
         message: format!("waits for {} to return after the restore", other.name()),
         ..Hold::default()
     })
+}
+
+/// Whether a failed run has a slot that no program has ended. A run whose task went with its node
+/// counts as failed, until that task is replaced.
+fn is_interrupted(state: &State, service: &Service, run: &JobRun) -> bool {
+    if run.state() != RunState::Failed {
+        return false;
+    }
+    let mut has_ended: BTreeMap<SlotKey<'_>, bool> = BTreeMap::new();
+    for task in state.tasks_of_service(&service.id) {
+        if task.run == run.number {
+            *has_ended.entry(SlotKey::of(task)).or_default() |= ended_by_program(task);
+        }
+    }
+    let slots_min = match service.mode() {
+        Mode::ReplicatedJob(job) => job.total(),
+        _ => 1,
+    };
+    (has_ended.len() as u64) < slots_min || has_ended.values().any(|has_ended| !has_ended)
 }
 
 /// Whether the service's first start after the restore may still succeed. If not, the service may

@@ -92,6 +92,47 @@ fn a_job_whose_task_had_no_node_yet_waits_for_its_database() {
     assert!(has_begun(&world));
 }
 
+#[test]
+fn a_lost_slot_of_a_job_waits_for_its_database_although_another_slot_has_ended() {
+    let mut world = TestCluster::new(3);
+    world.service("db", 1, |service| {
+        placement(service).constraints = vec!["node.id==n1".to_owned()];
+    });
+    world.settle_for(60);
+    world.service("migrate", 1, |service| {
+        let job = ReplicatedJob {
+            max_concurrent: Some(2),
+            total_completions: Some(2),
+        };
+        let spec = service.spec.as_mut().unwrap();
+        spec.mode = Some(ServiceMode {
+            mode: Some(Mode::ReplicatedJob(job)),
+        });
+        spec.depends_on = vec![Dependency {
+            service: "db".to_owned(),
+            ..Dependency::default()
+        }];
+        let restart = task_spec(service).restart.get_or_insert_default();
+        restart.set_condition(RestartCondition::None);
+        placement(service).constraints = vec!["node.id!=n1".to_owned()];
+    });
+    world.settle_for(60);
+    let tasks = world.running("migrate");
+    let ended = tasks.iter().find(|task| task.node_id == "n0");
+    world.report(&ended.unwrap().id, TaskState::Complete);
+    world.settle_for(1);
+
+    restore(&mut world);
+    world.remove_node("n2");
+    world.set_node_state("n0", NodeState::Ready);
+    world.settle();
+    assert_eq!(world.running("migrate"), []);
+
+    world.set_node_state("n1", NodeState::Ready);
+    world.settle();
+    assert_eq!(world.running("migrate").len(), 1);
+}
+
 /// Returns a restored cluster whose job awaits a service that it does not name, and that service's task.
 fn restored_with_an_unnamed_store() -> (TestCluster, String) {
     let mut world = TestCluster::upgraded(1);
