@@ -105,7 +105,7 @@ impl Checker {
             self.follow_signals(&cancel),
             self.updater.follow_failures(&cancel),
             cancel.run_until_cancelled(self.updater.follow_returns()),
-            cancel.run_until_cancelled(self.subjects.sandboxes.repeat_prompts()),
+            cancel.run_until_cancelled(self.updater.repeat_prompts()),
             self.repeat(&cancel, || async {
                 self.updater.await_handshakes().await?;
                 Ok(PROBE_INTERVAL)

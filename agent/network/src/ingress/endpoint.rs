@@ -59,6 +59,7 @@ impl IngressEndpoint {
     }
 
     /// Connects the host to the ingress overlay network, and publishes the ports listed in `plan`.
+    /// Returns the clients that it has prompted, because their tasks are gone.
     pub fn attach(
         &mut self,
         host: &Host,
@@ -67,7 +68,7 @@ impl IngressEndpoint {
         network: &NetworkId,
         plan: Plan,
         path_mtu: Option<u32>,
-    ) -> Result<(), NetworkError> {
+    ) -> Result<Vec<Survivor>, NetworkError> {
         self.plug(host, overlay, &plan)
             .map_err(failed_to("attach this node to the ingress network"))?;
         self.network = Some(network.clone());
@@ -86,11 +87,11 @@ impl IngressEndpoint {
             .map_err(failed_to("delete the conntrack entries of published ports"))?;
         reset::prompt(host.fd(), &clients);
         if !stale.lost.is_empty() {
-            for client in clients {
+            for &client in &clients {
                 self.reset_clients.push((client, RETURN_DELAYS.len()), 0);
             }
         }
-        Ok(())
+        Ok(clients)
     }
 
     /// Prompts the clients of published ports again whose connections were reset in an outage.

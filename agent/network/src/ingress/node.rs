@@ -13,10 +13,13 @@ use super::endpoint::IngressEndpoint;
 use super::plan::plan;
 use crate::error::{NetworkError, failed_to};
 use crate::gateway::{Gateway, RepairReport};
+use crate::host::reset::{self, Survivor};
 use crate::host::{Host, connections};
 use crate::https::{self, Https};
 use crate::overlay::Overlays;
 use crate::proxy::{Proxy, Publisher};
+use crate::repeats::Repeats;
+use crate::sync::blocking;
 use crate::tables::Tables;
 use crate::underlay::DataPath;
 
@@ -26,6 +29,8 @@ pub struct Ingress {
     /// Serialises attaching the node to the ingress network and detaching it.
     membership: Mutex<()>,
     endpoint: Mutex<IngressEndpoint>,
+    /// The clients whose connections must still be prompted again.
+    survivors: Repeats<Survivor>,
     host: Arc<Mutex<Host>>,
     tables: Arc<Tables>,
     data_path: Arc<DataPath>,
@@ -48,6 +53,7 @@ impl Ingress {
         Self {
             membership: Mutex::default(),
             endpoint: Mutex::default(),
+            survivors: Repeats::default(),
             host,
             tables,
             data_path,
@@ -92,9 +98,15 @@ impl Ingress {
                 .chain([underlay.max_payload_of(&view.network)])
                 .min();
             let is_new = self.network().is_none();
-            self.endpoint
-                .lock()
-                .attach(&host, &self.proxy, overlay, network, plan, path_mtu)?;
+            let prompted = self.endpoint.lock().attach(
+                &host,
+                &self.proxy,
+                overlay,
+                network,
+                plan,
+                path_mtu,
+            )?;
+            self.survivors.add(prompted);
             if is_new {
                 self.gateway.follow_ports(&host);
             }
@@ -102,6 +114,21 @@ impl Ingress {
         })?;
         self.https.set_routes(routes);
         Ok(())
+    }
+
+    /// Prompts the clients of tasks that are gone again. The answer to the first prompt may have been
+    /// balanced to a backend that is gone too. Never returns.
+    pub async fn repeat_prompts(self: &Arc<Self>) {
+        let send = |clients: Vec<_>| async move {
+            let prompt = move |this: &Self| {
+                reset::prompt(this.host.lock().fd(), &clients);
+                Ok(())
+            };
+            if let Err(error) = blocking(self, prompt).await {
+                tracing::warn!(%error, "cannot prompt the clients of published ports");
+            }
+        };
+        self.survivors.follow(send).await;
     }
 
     /// Checks the connections of the host's namespace, which has the proxies and the containers with

@@ -183,6 +183,14 @@ impl Updater {
         }
     }
 
+    /// Repeats the prompts that reset the connections to tasks that are gone. Never returns.
+    pub async fn repeat_prompts(&self) {
+        let Targets {
+            ingress, sandboxes, ..
+        } = &self.targets;
+        tokio::join!(sandboxes.repeat_prompts(), ingress.repeat_prompts());
+    }
+
     /// Updates a network's backends.
     async fn reroute(&self, network: &NetworkId) -> Result<(), NetworkError> {
         let Targets {

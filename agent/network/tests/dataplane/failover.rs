@@ -263,25 +263,59 @@ async fn a_failed_task_is_skipped_by_every_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_client_is_reset_although_its_first_prompt_leads_to_a_dead_backend() {
     let cluster = Cluster::new(false).await;
+    let [overlay, _] = networks();
+    let client = cluster.tasks[0].clone();
+    reset_past_a_dead_backend(cluster, overlay, &client, "10.77.0.200:81").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_client_of_a_published_port_is_reset_past_a_dead_backend_too() {
+    let cluster = Cluster::new(false).await;
+    let [_, mut ingress] = networks();
+    let ports = vec![PortConfig {
+        published_port: 8081,
+        target_port: 81,
+        ..PortConfig::default()
+    }];
+    for n in 11..=13 {
+        edit(&mut ingress, n, |row| row.ports = ports.clone());
+    }
+    Arc::make_mut(&mut ingress.services["web"]).ports = ports;
+    let client = cluster.lab.switch();
+    reset_past_a_dead_backend(cluster, ingress, &client, "192.0.2.1:8081").await;
+}
+
+/// Connects to port 81 of task 12 through `addr`, and expects a reset after that task has gone.
+async fn reset_past_a_dead_backend(
+    cluster: Cluster,
+    mut view: NetworkView,
+    client: &Path,
+    addr: &'static str,
+) {
     let _listener = within(&cluster.tasks[1], || {
         TcpListener::bind("0.0.0.0:81").unwrap()
     });
+    let ports = view.endpoints[&task_id(13)].ports.clone();
+    let services = view.services.clone();
+    add_task(&mut view, 14, 3);
+    view.services = services;
+    edit(&mut view, 14, |row| {
+        place(row, 3);
+        row.ports = ports.clone();
+    });
     // Returns a table in which only this task is ready. Task 12 is in it only if it is that task.
     let only = |ready: u8| {
-        let [mut overlay, _] = networks();
-        add_task(&mut overlay, 14, 3);
-        edit(&mut overlay, 14, |row| place(row, 3));
+        let mut view = view.clone();
         for n in 11..=14 {
-            edit(&mut overlay, n, |row| row.ready = n == ready);
+            edit(&mut view, n, |row| row.ready = n == ready);
         }
         if ready != 12 {
-            overlay.endpoints.remove(&task_id(12));
+            view.endpoints.remove(&task_id(12));
         }
-        overlay
+        view
     };
     cluster.lab.set_network(&only(12)).await;
-    let connect = || TcpStream::connect("10.77.0.200:81").unwrap();
-    let mut idle = within(&cluster.tasks[0], connect);
+    let mut idle = within(client, || TcpStream::connect(addr).unwrap());
 
     // As after the restore of an earlier state, the table lists a task that no longer exists.
     cluster.lab.set_network(&only(14)).await;
