@@ -10,9 +10,7 @@ use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{JobRun, Node, RunState, Service, Task, TaskState, TaskStatus};
 use swarm_store::State;
 
-use super::view::{
-    created_at, ended_by_program, has_ended, is_lost, is_wanted, report, updated_at,
-};
+use super::view::{created_at, ended_by_itself, has_ended, is_lost, is_wanted, report, updated_at};
 use super::{Decision, restart};
 use crate::scheduler::volume_affinity::{History as VolumeHistory, next_task};
 
@@ -71,7 +69,7 @@ pub(crate) fn decide(
         }
         let node = state.node(&task.node_id);
         // An attempt of a replicated job still counts against its restart policy without its node.
-        let is_attempt = task.slot > 0 && ended_by_program(task) && service.is_some_and(counts);
+        let is_attempt = task.slot > 0 && ended_by_itself(task) && service.is_some_and(counts);
         let node_removed = !task.node_id.is_empty() && node.is_none() && !is_attempt;
         let never_ran = has_ended(task) && !is_terminal(task.state());
         let leaves = task.desired_state() == TaskState::Remove;

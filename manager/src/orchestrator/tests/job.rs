@@ -1,5 +1,6 @@
 //! Tests of jobs and service dependencies in an in-memory cluster.
 
+use swarm_proto::task_restart::CONTAINER_LOST;
 use swarm_proto::v1::{
     Dependency, DependencyCondition, GlobalJob, JobSchedule, NodeAvailability, Overlap,
     ReplicatedJob, RestartCondition, RunState, ServiceMode, Task, TaskState, service_mode,
@@ -333,6 +334,27 @@ fn the_task_of_a_global_job_goes_with_its_node() {
     world.remove_node(&node);
     world.managers();
     assert!(world.tasks("s").iter().all(|task| task.node_id != node));
+}
+
+#[test]
+fn removing_a_node_does_not_repeat_a_job_whose_result_was_lost() {
+    let mut world = TestCluster::new(2);
+    world.service("s", 1, |service| {
+        service.spec.as_mut().unwrap().mode = job(1, 1);
+        let policy = task_spec(service).restart.get_or_insert_default();
+        policy.set_condition(RestartCondition::None);
+    });
+    world.settle();
+    let task = world.running("s").remove(0);
+    world.observe(&task.id, |status| {
+        status.set_state(TaskState::Failed);
+        status.reason.get_or_insert_default().code = CONTAINER_LOST.to_owned();
+    });
+    world.settle_for(60);
+    assert_eq!(world.running("s").len(), 0);
+    world.remove_node(&task.node_id);
+    world.settle_for(60);
+    assert_eq!(world.running("s").len(), 0);
 }
 
 #[test]
