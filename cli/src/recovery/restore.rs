@@ -262,11 +262,19 @@ async fn complete(
             break;
         }
     }
-    output::list::finish(&errors)?;
-    flags.running.wait(daemon).await?;
-    // Only now is it certain that no service depends on the containers of a late survivor.
-    hosts::forget(daemon, removable, true).await?;
-    resumed::report(daemon).await?;
+    let running = async {
+        output::list::finish(&errors)?;
+        flags.running.wait(daemon).await?;
+        // Only now is it certain that no service depends on the containers of a late survivor.
+        hosts::forget(daemon, removable, true).await
+    };
+    let running = running.await;
+    // A job may have run again although a service does not run.
+    let resumed = resumed::report(daemon).await;
+    if let (Err(_), Err(failure)) = (&running, &resumed) {
+        output::warn(&failure.reason());
+    }
+    running.and(resumed)?;
     output::line("All services run. Run `swarm rebalance` to spread their tasks.")
 }
 

@@ -61,10 +61,10 @@ impl Fate {
                 "job {name} was in progress in the backup, and its result is lost, so it is shown as failed; check whether it has done its work, and if not, run it again with {rerun}"
             ),
             Self::Failed => format!(
-                "the services run, but job {name} has failed since the restore: see `swarm service ps --no-trunc {name}`, and run it again with {rerun}"
+                "job {name} has failed since the restore: see `swarm service ps --no-trunc {name}`, and run it again with {rerun}"
             ),
             Self::Paused => format!(
-                "the services run, but the update of {name} has paused since the restore, so its previous version may serve: `swarm why {name}` has the cause"
+                "the update of {name} has paused since the restore, so its previous version may serve: `swarm why {name}` has the cause"
             ),
         }
     }
@@ -141,7 +141,8 @@ impl Restored {
         // A global job's task goes with its node. A numbered slot keeps its failed attempts.
         let stays = is_on_ready_node || task.slot > 0;
         match task.state() {
-            TaskState::Failed | TaskState::Rejected if stays && !is_lost => Fate::Failed,
+            TaskState::Failed | TaskState::Rejected if stays && is_lost => Fate::Unknown,
+            TaskState::Failed | TaskState::Rejected if stays => Fate::Failed,
             state if !is_on_ready_node || state <= TaskState::Complete => Fate::Unfinished,
             _ => Fate::Unknown,
         }
@@ -258,7 +259,13 @@ mod tests {
             );
         }
         let gone = task(BEFORE, TaskState::Failed, CONTAINER_LOST);
-        assert_eq!(fates(&resumed, gone), [Fate::Unknown]);
+        assert_eq!(fates(&resumed, gone.clone()), [Fate::Unknown]);
+        let gone_with_node = Task {
+            slot: 1,
+            node_id: "lost".to_owned(),
+            ..gone
+        };
+        assert_eq!(fates(&resumed, gone_with_node), [Fate::Unknown]);
         let on_lost_node = Task {
             node_id: "lost".to_owned(),
             ..exited
