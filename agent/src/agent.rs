@@ -34,6 +34,7 @@ use crate::assets;
 use crate::assignments::store::{LocalError, LocalState, LocalStore, WriteBatch};
 use crate::assignments::tables;
 use crate::assignments::tables::{Goal, Programmed};
+use crate::directories::Directories;
 use crate::error::AgentError;
 use crate::garbage::{collect_garbage, collect_volumes};
 use crate::manager_link::ManagerLink;
@@ -55,7 +56,6 @@ use crate::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
 use crate::tasks::warnings;
 use crate::tasks::writers::Writers;
 use crate::volumes::Transfer;
-use crate::volumes::directories::Directories;
 use crate::volumes::mover::{MoveConfig, follow_assignments};
 use crate::volumes::report::keep_reported;
 
@@ -242,10 +242,15 @@ impl Agent {
             programmed: programmed_watch.clone(),
             reporter: reporter.clone(),
         };
+        let directories = Directories::new(
+            config.disk.clone(),
+            config.threads.clone(),
+            &config.data_dir,
+        );
         let volume_link = config
             .volumes
             .copies()
-            .map(|copies| Arc::new(VolumeLink::new(link.clone(), copies)));
+            .map(|copies| Arc::new(VolumeLink::new(link.clone(), copies, directories.clone())));
         let (runtime, description) = (config.runtime.clone(), config.description.clone());
         let fences = Arc::new(Fences::new(runtime, session.clone(), description));
         adopted.iter().for_each(|adopted| fences.add(&adopted.task));
@@ -290,10 +295,9 @@ impl Agent {
             cancel.clone(),
         );
         let addr = config.data_path_addr;
-        let directories = Directories::new(config.disk, config.threads, &config.data_dir);
-        let (moves, held) = (config.moves, directories.clone());
+        let moves = config.moves;
         let transfer = moves.as_ref().map(|(_, it)| it.transfer.clone());
-        let mover = follow_assignments(deps.clone(), moves, held, addr, cancel.clone());
+        let mover = follow_assignments(deps.clone(), moves, addr, cancel.clone());
         let programmer = tables::run(
             config.dataplane.clone(),
             goal_watch.clone(),
@@ -408,7 +412,8 @@ impl Agent {
         let served = self.dataplane.certificates().await.unwrap_or_default();
         let report = self.volumes.copies().map(|copies| copies.report());
         let mut report = report.unwrap_or_default();
-        report.copies.extend(self.directories.read());
+        let (directories, _) = self.directories.read();
+        report.copies.extend(directories);
         if let Some((copies, transfer)) = self.volumes.copies().zip(self.transfer.as_ref()) {
             let received = crate::recovery_inventory::received(&*copies, &**transfer);
             report.copies.extend(received.await);

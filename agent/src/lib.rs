@@ -7,6 +7,7 @@ pub mod assignments;
 pub mod backups;
 pub mod calls;
 pub mod description;
+mod directories;
 pub mod disk_consumers;
 pub mod docker_import;
 mod error;

@@ -8,7 +8,7 @@
 //! `report` tells the managers which volumes the node has.
 
 mod attempt;
-pub(crate) mod directories;
+mod directories;
 mod disk_transfer;
 mod link;
 mod managers;

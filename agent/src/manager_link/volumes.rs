@@ -8,20 +8,24 @@ use swarm_proto::v1::node_volumes_client::NodeVolumesClient;
 use swarm_proto::v1::{
     BindVolumeRequest, BindVolumeResponse, VolumeReport, VolumeReportResponse, VolumeRole,
 };
-use tokio::sync::{Mutex, Notify, RwLock};
+use tokio::sync::{Mutex, Notify, RwLock, watch};
 use tonic::Status;
 
-use super::ManagerLink;
+use super::{ManagerLink, Session};
+use crate::directories::Directories;
 
 /// The client of the `NodeVolumes` service. Its requests wait for a session, and fail with
 /// `Unimplemented` if the manager is too old to record volumes.
 pub(crate) struct VolumeLink {
     pub manager: ManagerLink,
     pub copies: Arc<dyn VolumeCopies>,
+    pub directories: Directories,
     /// Notified when a binding may replace reported details with its own, which lack the size.
     pub bound: Notify,
     /// Notified after a promotion, whose slots wait for the report.
     pub promoted: Notify,
+    /// The last session in which a report has succeeded.
+    reported_in: watch::Sender<Option<Session>>,
     /// Write-locked from taking a report until its response, and read-locked during a binding. A
     /// report that arrived after a later binding would mark the bound volume as missing.
     order: RwLock<()>,
@@ -30,10 +34,16 @@ pub(crate) struct VolumeLink {
 }
 
 impl VolumeLink {
-    pub fn new(manager: ManagerLink, copies: Arc<dyn VolumeCopies>) -> Self {
+    pub fn new(
+        manager: ManagerLink,
+        copies: Arc<dyn VolumeCopies>,
+        directories: Directories,
+    ) -> Self {
         Self {
             manager,
             copies,
+            directories,
+            reported_in: watch::Sender::default(),
             bound: Notify::new(),
             promoted: Notify::new(),
             order: RwLock::default(),
@@ -41,17 +51,32 @@ impl VolumeLink {
         }
     }
 
-    /// Reports the node's volumes. Returns the report and the response.
+    /// Reports the node's volumes and directories. Returns the report of the volumes, and the response.
     pub async fn report(&self) -> Result<(VolumeReport, VolumeReportResponse), Status> {
         let send = |channel| async {
             let mut client = NodeVolumesClient::new(channel);
             let _order = self.order.write().await;
             let report = self.copies.report();
-            let response = client.report_volumes(report.clone()).await?;
+            let (directories, directories_revision) = self.directories.read();
+            let request = VolumeReport {
+                directories,
+                directories_revision,
+                ..report.clone()
+            };
+            let response = client.report_volumes(request).await?;
             Ok(response.map(|response| (report, response)))
         };
-        self.manager.session().await;
-        self.manager.request(send).await
+        let session = self.manager.session().await;
+        let reported = self.manager.request(send).await?;
+        self.reported_in.send_replace(Some(session));
+        Ok(reported)
+    }
+
+    /// Waits until a report has succeeded in the current session.
+    pub async fn reported(&self) {
+        let is_current = |it: &Option<Session>| it.is_some() && *it == self.manager.current();
+        // This cannot fail, because `self` has the sender.
+        let _ = self.reported_in.subscribe().wait_for(is_current).await;
     }
 
     /// Calls `BindVolume`.

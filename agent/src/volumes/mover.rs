@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::Node;
-use super::directories::Directories;
+use super::directories;
 use super::disk_transfer::DiskTransfer;
 use super::port::Port;
 use super::promotions;
@@ -16,6 +16,7 @@ use super::reconciler::Reconciler;
 use super::standby::{self, StandbyStore};
 use super::transfer::Transfer;
 use crate::backups::Interruptible;
+use crate::manager_link::volumes::VolumeLink;
 use crate::tasks::driver::Deps;
 
 /// How a node sends and receives volumes.
@@ -47,7 +48,6 @@ impl Default for MoveConfig {
 pub(crate) async fn follow_assignments(
     deps: Arc<Deps>,
     moves: Option<(Arc<Identity>, MoveConfig)>,
-    directories: Directories,
     addr: IpAddr,
     cancel: CancellationToken,
 ) {
@@ -67,7 +67,7 @@ pub(crate) async fn follow_assignments(
         .run_until_cancelled(run(
             Arc::new(node),
             config.standbys,
-            Some(directories),
+            Some(link),
             &link.promoted,
         ))
         .await;
@@ -76,13 +76,13 @@ pub(crate) async fn follow_assignments(
 pub(super) async fn run(
     node: Arc<Node>,
     store: Option<Arc<dyn StandbyStore>>,
-    directories: Option<Directories>,
+    link: Option<&VolumeLink>,
     promoted: &Notify,
 ) {
     let (publisher, assigned) = watch::channel(None);
     let (staged_ids, staged) = watch::channel(Default::default());
     let standbys = store.map(|store| standby::run(node.clone(), store, assigned.clone()));
-    let directories = directories.map(|it| it.follow(assigned.clone()));
+    let directories = link.map(|it| directories::follow(it, assigned.clone()));
     tokio::select! {
         // The reconciler goes first, so that the first request names the staged copies.
         biased;

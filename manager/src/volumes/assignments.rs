@@ -66,7 +66,7 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
     }
 }
 
-/// Returns the claims of the node's directories. Only a recovery reads them, so they are not signed.
+/// Returns the claims of the node's directories.
 fn directories(state: &State, node_id: &str) -> Vec<VolumeCopy> {
     let held = state.volumes_on_node(node_id);
     let held = held.filter(|it| it.is_directory() && !it.bindings.is_empty());
@@ -75,7 +75,7 @@ fn directories(state: &State, node_id: &str) -> Vec<VolumeCopy> {
             name: directory.name().to_owned(),
             ..VolumeDetails::default()
         }),
-        claim: claims::current(state).map(|it| directory.claim(it.point_of(directory))),
+        claim: claims::current(state).and_then(|it| claims::signed(it, directory)),
         ..VolumeCopy::default()
     })
     .collect()

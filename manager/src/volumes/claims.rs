@@ -24,12 +24,11 @@ const PURPOSE: &str = "swarm slot claim";
 
 /// Returns the claim for the holder of a volume, once that node has confirmed the record.
 pub(super) fn signed(cluster: &Cluster, volume: &ClusterVolume) -> Option<SlotClaim> {
-    let root = cluster
-        .root_ca
-        .as_ref()
-        .filter(|_| cluster.epoch == volume.epoch)?;
-    let mut claim = volume.claim(cluster.point(volume.version()));
-    claim.proof = proof::sign(&root.key_pem, PURPOSE, &statement(&volume.id, &claim)).into();
+    // A node keeps a directory's claim only while it is assigned, so that is never withheld.
+    let is_due = cluster.epoch == volume.epoch || volume.is_directory();
+    let root = cluster.root_ca.as_ref().filter(|_| is_due)?;
+    let mut claim = volume.claim(cluster.point_of(volume));
+    claim.proof = proof::sign(&root.key_pem, PURPOSE, &statement(volume, &claim)).into();
     claim.signer.clone_from(&root.digest);
     Some(claim)
 }
@@ -40,20 +39,30 @@ pub(super) fn current(state: &State) -> Option<&Cluster> {
     cluster.filter(|_| state.allows(level::BACKUPS).is_ok())
 }
 
-fn statement(volume_id: &str, claim: &SlotClaim) -> Vec<u8> {
+fn statement(volume: &ClusterVolume, claim: &SlotClaim) -> Vec<u8> {
     let unsigned = SlotClaim {
         slots: claim.slots.clone(),
         as_of: claim.as_of.clone(),
         ..SlotClaim::default()
     };
-    [volume_id.as_bytes(), &[0], &unsigned.encode_to_vec()].concat()
+    // A directory has no identity, and a restored state may lack the ID of its record.
+    let subject = if volume.is_directory() {
+        &format!("{} {}", volume.node_id, volume.name())
+    } else {
+        &volume.id
+    };
+    [subject.as_bytes(), &[0], &unsigned.encode_to_vec()].concat()
 }
 
 /// Returns the claim's point, if a manager has signed it and the state does not include it.
-fn unseen<'a>(cluster: &Cluster, id: &str, claim: &'a SlotClaim) -> Option<&'a HistoryPoint> {
+pub(super) fn unseen<'a>(
+    cluster: &Cluster,
+    volume: &ClusterVolume,
+    claim: &'a SlotClaim,
+) -> Option<&'a HistoryPoint> {
     let key = &cluster.root_ca.as_ref()?.key_pem;
     let as_of = claim.as_of.as_ref().filter(|at| !cluster.has_seen(at))?;
-    proof::verify(key, PURPOSE, &statement(id, claim), &claim.proof).then_some(as_of)
+    proof::verify(key, PURPOSE, &statement(volume, claim), &claim.proof).then_some(as_of)
 }
 
 /// What a claim changes besides the record of its own volume. It must be committed with that record.
@@ -125,7 +134,7 @@ pub(super) fn settle(
     let Some(cluster) = applies.then(|| current(state)).flatten() else {
         return settlement;
     };
-    let as_of = claim.and_then(|claim| unseen(cluster, &volume.id, claim));
+    let as_of = claim.and_then(|claim| unseen(cluster, volume, claim));
     let slots = claim.map_or_else(|| presumed_slots(state, volume), |it| it.slots.clone());
     if as_of
         .zip(known)
@@ -174,7 +183,7 @@ pub(super) fn settle_lost(
     let Some(cluster) = current(state).filter(is_unseen) else {
         return settlement;
     };
-    let claimed = (Some(claim), unseen(cluster, &lost.id, claim));
+    let claimed = (Some(claim), unseen(cluster, lost, claim));
     for slot in claim.slots.iter().filter(|it| it.slot != 0) {
         if lost.binding(slot).is_some() {
             continue;
@@ -293,6 +302,21 @@ pub(super) fn end_disputes(state: &State, removed: &[&ClusterVolume]) -> Vec<Sto
         .filter(|it| !is_removed(it))
         .filter_map(settle)
         .collect()
+}
+
+/// Marks all bindings of a directory that its node has ceased to hold since the restored backup.
+pub(super) fn settle_released(state: &State, directory: &mut ClusterVolume) -> Settlement {
+    let mut settlement = Settlement::default();
+    dispute_released(state, directory, &[], &mut settlement);
+    settlement
+}
+
+/// Whether the volume is one of the choices for a slot whose binding is disputed.
+pub(super) fn is_rival(state: &State, volume: &ClusterVolume) -> bool {
+    volume.former_slots.iter().any(|slot| {
+        let mut holders = state.volumes_named(volume.name());
+        holders.any(|it| it.binding(slot).is_some_and(|it| it.disputed))
+    })
 }
 
 /// Marks the bindings that a later claim no longer lists. The slot may have gone to a volume whose

@@ -13,9 +13,9 @@ use swarm_proto::volume_record::volume_id;
 use swarm_store::State;
 use tonic::Status;
 
-use super::copy::is_valid_claim;
-use super::record::is_ready;
-use super::{bindings, hostnames};
+use super::copy::{Quota, is_valid_claim};
+use super::record::{self, is_ready};
+use super::{bindings, claims, hostnames};
 use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::copies::is_inherited;
 use crate::scheduler::volume_affinity::vacancies;
@@ -39,6 +39,11 @@ pub(super) fn record_for(
             .map(|it| ClusterVolume::clone(it))
     };
     if let Some(own) = find(&|it| it.node_id == node.id) {
+        if own.epoch < state.epoch() {
+            return Err(Status::unavailable(format!(
+                "this node has not reported directory {path} since the cluster was restored; try again"
+            )));
+        }
         return Ok(own);
     }
     let host = node.hostname();
@@ -84,8 +89,7 @@ fn on_node(state: &State, node: &Node, record: ClusterVolume) -> ClusterVolume {
     }
 }
 
-/// Returns a new record and the unverified claim, if `copy` is a directory that `node` has stored for
-/// `recover --from-agents`.
+/// Returns a new record and the unverified claim, if `copy` is a directory that `node` has stored.
 pub(crate) fn stored(
     state: &State,
     node: &Node,
@@ -102,6 +106,62 @@ pub(crate) fn stored(
         ..new_record(&node.id, &path)
     };
     Some((on_node(state, node, record), claim))
+}
+
+/// The directories that a node has stored, as it reports them.
+#[derive(Debug)]
+pub(super) struct Reported {
+    pub(super) copies: Vec<VolumeCopy>,
+    /// The log index at which they were the node's directories; 0 if it has stored none.
+    pub(super) revision: u64,
+}
+
+impl Reported {
+    /// Returns the transactions that confirm the node's records after a restore, and that apply what
+    /// has become of their slots since the backup.
+    pub(super) fn settle(
+        &self,
+        state: &State,
+        node: &Node,
+        quota: &mut Quota,
+    ) -> Vec<Vec<StoreAction>> {
+        let cluster = claims::current(state);
+        let listed = self.copies.iter().filter_map(|it| stored(state, node, it));
+        let mut listed = BTreeMap::from_iter(listed.map(|it| (it.0.name().to_owned(), it)));
+        let is_later =
+            self.revision > 0 && cluster.is_some_and(|it| !it.has_seen_index(self.revision));
+        let mut settled = Vec::new();
+        for known in state.volumes_on_node(&node.id) {
+            if !known.is_directory() {
+                continue;
+            }
+            let claim = listed.remove(known.name()).map(|(_, claim)| claim);
+            if known.epoch < state.epoch() {
+                let mut directory = on_node(state, node, ClusterVolume::clone(known));
+                let settlement = if claim.is_none() && is_later {
+                    claims::settle_released(state, &mut directory)
+                } else {
+                    claims::settle(state, &mut directory, claim.as_ref())
+                };
+                settled.push((directory, settlement));
+            }
+        }
+        for (mut directory, claim) in listed.into_values() {
+            // A state that has seen the claim has since forgotten the directory.
+            let is_unseen =
+                cluster.is_some_and(|it| claims::unseen(it, &directory, &claim).is_some());
+            if is_unseen && quota.admit(state, &directory) {
+                let settlement = claims::settle(state, &mut directory, Some(&claim));
+                settled.push((directory, settlement));
+            }
+        }
+        let transactions = settled.into_iter().map(|(directory, settlement)| {
+            let mut actions = settlement.into_actions(state);
+            actions.extend(record::save(state, directory));
+            actions
+        });
+        transactions.collect()
+    }
 }
 
 /// Returns new records for the directories that these tasks use without one, if they hold a slot by
@@ -143,3 +203,6 @@ pub(crate) fn of_removed(state: &State, service_id: &str) -> Vec<StoreAction> {
         .map(|it| (&**it, DirectoryRule::All));
     unrecorded(state, tasks).into_iter().map(create).collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -9,7 +9,7 @@ use swarm_proto::level;
 use swarm_proto::v1::{ClusterVolume, Node, StoreAction, Task, TaskState, VolumeBinding};
 use swarm_store::{Event, State};
 
-use super::{bindings, directories, hostnames, kept, record};
+use super::{bindings, claims, directories, hostnames, kept, record};
 use crate::leader::{Feed, LoopContext};
 use crate::orchestrator::view::{has_ended, is_live};
 use crate::scheduler::volume_affinity::{Affinities, mounts_volume};
@@ -121,7 +121,7 @@ fn bind_waiting(state: &State) -> Vec<StoreAction> {
         .collect()
 }
 
-fn decide(state: &State) -> Vec<StoreAction> {
+pub(super) fn decide(state: &State) -> Vec<StoreAction> {
     if state.feature_level() < level::DATA {
         return Vec::new();
     }
@@ -156,7 +156,8 @@ fn decide(state: &State) -> Vec<StoreAction> {
                 || state
                     .volumes_named(volume.name())
                     .any(|it| !it.bindings.is_empty());
-            if !in_use && volume.bindings.is_empty() && is_succeeded {
+            let is_needed = in_use || claims::is_rival(state, &volume);
+            if !is_needed && volume.bindings.is_empty() && is_succeeded {
                 return Some(volume.removal());
             }
             volume.details.get_or_insert_default().in_use = in_use;

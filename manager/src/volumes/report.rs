@@ -14,7 +14,7 @@ use tonic::Status;
 use super::copy::{Quota, Relation, ReportedCopy, VOLUMES_MAX};
 use super::history::History;
 use super::spares::{self, Held, Pass, Spare};
-use super::{claims, cut_off, hostnames, kept, record};
+use super::{claims, cut_off, directories, hostnames, kept, record};
 
 /// Maximum number of copies, and of removed volumes, in one report.
 const ENTRIES_MAX: usize = 2 * VOLUMES_MAX;
@@ -26,6 +26,7 @@ pub(crate) struct Report {
     copies: Vec<ReportedCopy>,
     /// The superseded ones among those, and the standbys.
     spares: Vec<Spare>,
+    directories: directories::Reported,
     removed: BTreeSet<String>,
     /// Whether an unlisted volume is absent from the node.
     is_complete: bool,
@@ -52,6 +53,7 @@ impl Report {
             .copies
             .len()
             .max(report.removed.len())
+            .max(report.directories.len())
             .max(report.standbys.len());
         if entries > ENTRIES_MAX {
             return Err(Status::invalid_argument(format!(
@@ -80,6 +82,10 @@ impl Report {
         Ok(Self {
             copies,
             spares,
+            directories: directories::Reported {
+                copies: report.directories,
+                revision: report.directories_revision,
+            },
             removed: report.removed.into_iter().collect(),
             is_complete: !report.truncated && skipped == 0,
         })
@@ -169,6 +175,8 @@ impl Report {
             }
             present.insert(copy.id.as_str());
         }
+        let directories = self.directories.settle(state, node, &mut quota);
+        outcome.transactions.extend(directories);
         let expected = state
             .volumes_on_node(&node.id)
             .chain(state.volumes_superseded_on(&node.id))

@@ -125,16 +125,21 @@ impl ClusterVolume {
     #[must_use]
     pub fn release_advice(&self) -> String {
         let (path, host) = (self.name(), &self.hostname);
-        let is_plain = path
-            .chars()
-            .all(|it| it.is_alphanumeric() || "/._-+@:".contains(it));
-        let word = if is_plain {
-            path.to_owned()
-        } else {
-            format!("'{}'", path.replace('\'', r"'\''"))
-        };
+        let word = self.name_in_command();
         format!(
             "to run its service on another node, scale it to 0, copy the bound directory {path} there, add a constraint for that node, run `swarm volume forget {word} --node {host}`, move its other volumes there if it has any, and scale it up"
         )
+    }
+
+    /// Returns the name as one word of a shell command. A directory's path may need quotes.
+    #[must_use]
+    pub fn name_in_command(&self) -> String {
+        let name = self.name();
+        let is_plain = |it: char| it.is_alphanumeric() || "/._-+@:".contains(it);
+        if name.chars().all(is_plain) {
+            name.to_owned()
+        } else {
+            format!("'{}'", name.replace('\'', r"'\''"))
+        }
     }
 }

@@ -54,6 +54,14 @@ impl Cluster {
         self.point(u64::MAX).has_seen(point)
     }
 
+    /// Whether the log index `version` belongs to this state's history, rather than to a branch that
+    /// a restore has cut off.
+    #[must_use]
+    pub fn has_seen_index(&self, version: u64) -> bool {
+        let mut earlier = self.earlier_epochs.iter();
+        version >= self.epoch || earlier.any(|it| (it.epoch..=it.last_index).contains(&version))
+    }
+
     /// Returns when the cluster was last restored from a backup, as a time since the Unix epoch;
     /// zero if it never was.
     #[must_use]

@@ -128,6 +128,58 @@ fn a_restore_fails_if_a_job_that_it_has_resumed_fails() -> Result<()> {
 }
 
 #[test]
+fn a_restore_names_a_repeated_job_although_a_service_does_not_run() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display().to_string();
+    back_up_during_a_job(&dir, 1)?;
+
+    let cluster = Cluster::unformed(1)?;
+    let restore = format!("rm {dir}/healthy; ! swarm restore --timeout 5s {dir}/backups 2>&1");
+    let log = cluster.script("h1", &restore)?;
+    ensure!(log.contains("migrate has been started since"), "{log}");
+    Ok(())
+}
+
+#[test]
+fn a_service_that_has_moved_since_the_backup_keeps_its_later_directories() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let mut cluster = Cluster::up(4, 1)?;
+    cluster.script("h4", "swarm leave")?;
+    cluster.wait_script("h1", "swarm node rm h4")?;
+    for host in ["h2", "h3"] {
+        let fill = format!("mkdir /run/data /run/index; echo {host} >/run/data/rows");
+        cluster.script(host, &fill)?;
+    }
+    let create_and_move = format!(
+        "swarm node update --label-add db=yes h2
+        swarm service create -q --name db --init --constraint node.labels.db==yes --update-monitor 1ms \
+            --mount type=bind,src=/run/data,dst=/data --mount type=bind,src=/run/index,dst=/index {} sleep 600
+        swarm node update --label-add db=yes h3
+        swarm backup {dir}
+        swarm service scale db=0
+        swarm node update --label-rm db h2
+        for path in /run/data /run/index; do swarm volume forget --force $path --node h2; done
+        swarm service scale db=1
+        swarm exec db.1 grep h3 /data/rows",
+        busybox()
+    );
+    cluster.script("h1", &create_and_move)?;
+    cluster.power_off("h1")?;
+
+    let restore = format!("swarm restore --nodes 3 {dir} && echo exit 0 || echo exit $?");
+    cluster.script("h4", &format!("({restore}) >{dir}/log 2>&1 &"))?;
+    let join = cluster.wait_script("h4", &format!("grep 'swarm join --token' {dir}/log"))?;
+    cluster.script("h2", &join)?;
+    cluster.wait_output("h4", "service ps --no-trunc db", "on h2 was given up after")?;
+    cluster.script("h3", &join)?;
+    let log = cluster.wait_script("h4", &format!("grep -q ^exit {dir}/log; cat {dir}/log"))?;
+    ensure!(log.ends_with("exit 0"), "{log}");
+    cluster.script("h4", "swarm exec db.1 grep h3 /data/rows")?;
+    Ok(())
+}
+
+#[test]
 fn a_job_that_was_lost_with_its_node_fails_no_restore() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path().display().to_string();

@@ -113,9 +113,10 @@ pub fn explain_dispute(
 ) -> Option<Unplaced> {
     volume.binding(slot).filter(|binding| binding.disputed)?;
     let (name, host) = (volume.name(), &volume.hostname);
+    let word = volume.name_in_command();
     let adopt = |it: &ClusterVolume| {
         inventory::adoption_of_copy(state, it, volume)
-            .unwrap_or_else(|| format!("`swarm volume adopt {name} {}`", it.hostname))
+            .unwrap_or_else(|| format!("`swarm volume adopt {word} {}`", it.hostname))
     };
     let others: Vec<&str> = rivals(state, volume, slot)
         .map(|it| &*it.hostname)
@@ -133,7 +134,17 @@ pub fn explain_dispute(
                 it.hostname
             ))
         });
-    let (problem, advice) = if others.is_empty() {
+    let (problem, advice) = if others.is_empty() && volume.is_directory() {
+        (
+            format!(
+                "directory {name} on {host} was given up after the backup from which the cluster was restored"
+            ),
+            format!(
+                ": start the node with the newer directory; if that node has left the swarm, join it, constrain the service to it, and then run `swarm volume forget {word} --node {host}`; to use the older data on {host}, run {}",
+                adopt(volume)
+            ),
+        )
+    } else if others.is_empty() {
         (
             format!(
                 "volume {name} on {host} was replaced after the backup from which the cluster was restored"

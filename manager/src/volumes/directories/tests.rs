@@ -1,0 +1,151 @@
+//! A state from before a slot changed its directory is restored, and the nodes report in either order.
+
+use swarm_proto::v1::{
+    AdoptVolumeRequest, BindVolumeRequest, MountType, NodeState, Service, VolumeRef, VolumeReport,
+};
+use swarm_store::testing::observe;
+use tonic::Code;
+
+use super::*;
+use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
+use crate::volumes::testing::{World, mounts, service, task};
+use crate::volumes::{admin, assignments, reconciler};
+
+const PATH: &str = "/srv/my data";
+
+fn database() -> Service {
+    let mut db = service("db", PATH);
+    mounts(&mut db)[0].set_type(MountType::Bind);
+    (db.binds_directories, db.keeps_data) = (true, true);
+    db
+}
+
+fn start(world: &mut World, id: &str, node: &str) -> Result<(), Status> {
+    if world.state.task(id).is_none() {
+        world.write([create(task(id, &database(), 1, node))]);
+    }
+    let request = BindVolumeRequest {
+        task_id: id.to_owned(),
+        name: PATH.to_owned(),
+        takes_hostname: true,
+        ..BindVolumeRequest::default()
+    };
+    world.ask(request).map(drop)
+}
+
+fn on(node: &str) -> VolumeRef {
+    VolumeRef {
+        r#ref: PATH.to_owned(),
+        node: node.to_owned(),
+    }
+}
+
+/// Returns the report of a node that has stored its present assignments.
+fn report_of(world: &World, node: &str) -> VolumeReport {
+    let assigned = assignments::of(&world.state, node, &[]);
+    VolumeReport {
+        directories: assigned.directories,
+        directories_revision: assigned.revision,
+        ..VolumeReport::default()
+    }
+}
+
+fn send(world: &mut World, node: &str, report: &VolumeReport) {
+    world.send(node, report.clone());
+    world.write(reconciler::decide(&world.state));
+}
+
+/// Returns the restored world, and the reports: that of n1 before and after it lost the slot, and that
+/// of n2, which got the slot after the backup.
+fn restored() -> (World, [VolumeReport; 3]) {
+    let mut world = World::new();
+    world.write([create(database())]);
+    start(&mut world, "t1", "n1").unwrap();
+    let (backup, before) = (world.state.clone(), report_of(&world, "n1"));
+    world.write(admin::forget(&world.state, &on("n1")).unwrap().0);
+    start(&mut world, "t2", "n2").unwrap();
+    let reports = [before, report_of(&world, "n1"), report_of(&world, "n2")];
+    world.state = backup;
+    world.restore(false);
+    world.write(["n1", "n2", "n3"].map(|id| observe(id, NodeState::Ready)));
+    (world, reports)
+}
+
+/// Returns the node of the slot, or why it waits.
+fn place(world: &World) -> String {
+    match affinity(&world.state, &next_task(&database(), 1)) {
+        Affinity::Node(holder) => holder.node.id.clone(),
+        Affinity::Waits(why) => why.message,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn the_later_directory_wins_whichever_node_reports_first() {
+    for order in [
+        [("n1", 1), ("n2", 2)],
+        [("n2", 2), ("n1", 1)],
+        [("n2", 2), ("n1", 0)],
+    ] {
+        let (mut world, reports) = restored();
+        for (node, at) in order.into_iter().chain(order) {
+            send(&mut world, node, &reports[at]);
+            assert_ne!(place(&world), "n1");
+        }
+        assert_eq!(place(&world), "n2");
+    }
+}
+
+#[test]
+fn a_directory_that_was_given_up_is_not_used_while_the_later_one_is_away() {
+    let (mut world, [_, released, _]) = restored();
+    let refusal = start(&mut world, "t1", "n1").unwrap_err();
+    assert_eq!(refusal.code(), Code::Unavailable);
+    send(&mut world, "n1", &released);
+    let why = place(&world);
+    assert!(why.contains("forget '/srv/my data' --node n1`"), "{why}");
+    let refusal = start(&mut world, "t3", "n1").unwrap_err();
+    assert_eq!(refusal.code(), Code::FailedPrecondition);
+}
+
+#[test]
+fn a_slot_that_went_on_with_the_earlier_directory_waits_for_a_choice() {
+    for choice in ["n1", "n2"] {
+        let (mut world, [earlier, _, later]) = restored();
+        send(&mut world, "n1", &earlier);
+        start(&mut world, "t1", "n1").unwrap();
+        send(&mut world, "n2", &later);
+        let why = place(&world);
+        let command = format!("`swarm volume adopt '/srv/my data' {choice}`");
+        assert!(why.contains(&command), "{why}");
+        let request = AdoptVolumeRequest {
+            volume: Some(on(choice)),
+            ..AdoptVolumeRequest::default()
+        };
+        world.write(admin::adopt(&world.state, &request).unwrap().actions);
+        send(&mut world, "n2", &later);
+        assert_eq!(place(&world), choice);
+    }
+}
+
+#[test]
+fn a_node_that_has_stored_nothing_since_the_backup_keeps_its_slot() {
+    let (_, [before, ..]) = restored();
+    for directories_revision in [0, before.directories_revision] {
+        let (mut world, _) = restored();
+        let report = VolumeReport {
+            directories_revision,
+            ..VolumeReport::default()
+        };
+        send(&mut world, "n1", &report);
+        assert_eq!(place(&world), "n1");
+        start(&mut world, "t1", "n1").unwrap();
+    }
+}
+
+#[test]
+fn the_claim_of_another_node_takes_no_slot() {
+    let (mut world, [.., later]) = restored();
+    send(&mut world, "n3", &later);
+    assert_eq!(place(&world), "n1");
+}
