@@ -242,11 +242,7 @@ impl Agent {
             programmed: programmed_watch.clone(),
             reporter: reporter.clone(),
         };
-        let directories = Directories::new(
-            config.disk.clone(),
-            config.threads.clone(),
-            &config.data_dir,
-        );
+        let directories = Directories::new(config.disk.clone(), config.threads, &config.data_dir);
         let volume_link = config
             .volumes
             .copies()

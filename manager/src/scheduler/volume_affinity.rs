@@ -292,7 +292,12 @@ impl Holder<'_> {
             Some(volume) if volume.is_directory() && is_lost(self.node) => {
                 format!("start {host} again; {}", volume.release_advice())
             }
-            Some(volume) if volume.is_directory() => volume.release_advice(),
+            Some(volume) if volume.is_directory() => {
+                format!(
+                    "let the service run on {host}; or, {}",
+                    volume.release_advice()
+                )
+            }
             Some(volume) if is_lost(self.node) => {
                 format!("start {host} again, or {}", replace_advice(state, volume))
             }

@@ -50,6 +50,7 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
         }
     });
     let arriving = moves.iter().filter(|one| one.target == node_id);
+    let directories = directories(state, node_id);
     VolumeAssignments {
         revision: state.index(),
         volumes: volumes.collect(),
@@ -57,7 +58,8 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
         moves,
         standbys: standbys(state, node_id),
         promotions: promotions(state, node_id),
-        directories: directories(state, node_id),
+        has_directories: directories.is_some(),
+        directories: directories.unwrap_or_default(),
         standby_ids: state
             .volumes_with_standby_on(node_id)
             .filter(|it| it.standby_copies.iter().any(|copy| copy.node_id == node_id))
@@ -66,19 +68,28 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
     }
 }
 
-/// Returns the claims of the node's directories.
-fn directories(state: &State, node_id: &str) -> Vec<VolumeCopy> {
-    let held = state.volumes_on_node(node_id);
-    let held = held.filter(|it| it.is_directory() && !it.bindings.is_empty());
-    held.map(|directory| VolumeCopy {
+/// Returns the claims of the node's directories; `None` while those that it has stored say more than
+/// a restored state.
+fn directories(state: &State, node_id: &str) -> Option<Vec<VolumeCopy>> {
+    let cluster = claims::current(state)?;
+    let held = || {
+        state
+            .volumes_on_node(node_id)
+            .filter(|it| it.is_directory())
+    };
+    if held().any(|it| it.epoch < state.epoch() || claims::is_rival(state, it)) {
+        return None;
+    }
+    let bound = held().filter(|it| !it.bindings.is_empty());
+    let claimed = bound.map(|directory| VolumeCopy {
         details: Some(VolumeDetails {
             name: directory.name().to_owned(),
             ..VolumeDetails::default()
         }),
-        claim: claims::current(state).and_then(|it| claims::signed(it, directory)),
+        claim: claims::signed(cluster, directory),
         ..VolumeCopy::default()
-    })
-    .collect()
+    });
+    Some(claimed.collect())
 }
 
 /// Returns the copies that the node is to make volumes of.

@@ -24,10 +24,11 @@ const PURPOSE: &str = "swarm slot claim";
 
 /// Returns the claim for the holder of a volume, once that node has confirmed the record.
 pub(super) fn signed(cluster: &Cluster, volume: &ClusterVolume) -> Option<SlotClaim> {
-    // A node keeps a directory's claim only while it is assigned, so that is never withheld.
-    let is_due = cluster.epoch == volume.epoch || volume.is_directory();
-    let root = cluster.root_ca.as_ref().filter(|_| is_due)?;
-    let mut claim = volume.claim(cluster.point_of(volume));
+    let root = cluster
+        .root_ca
+        .as_ref()
+        .filter(|_| cluster.epoch == volume.epoch)?;
+    let mut claim = volume.claim(cluster.point(volume.version()));
     claim.proof = proof::sign(&root.key_pem, PURPOSE, &statement(volume, &claim)).into();
     claim.signer.clone_from(&root.digest);
     Some(claim)

@@ -135,9 +135,15 @@ impl Reported {
             if !known.is_directory() {
                 continue;
             }
-            let claim = listed.remove(known.name()).map(|(_, claim)| claim);
+            let (as_stored, claim) = listed.remove(known.name()).unzip();
             if known.epoch < state.epoch() {
                 let mut directory = on_node(state, node, ClusterVolume::clone(known));
+                // A slot that has come here since the backup keeps its hostname.
+                for (slot, hostname) in as_stored.into_iter().flat_map(|it| it.slot_hostnames) {
+                    if directory.slot_hostnames.len() < bindings::BINDINGS_MAX {
+                        directory.slot_hostnames.entry(slot).or_insert(hostname);
+                    }
+                }
                 let settlement = if claim.is_none() && is_later {
                     claims::settle_released(state, &mut directory)
                 } else {

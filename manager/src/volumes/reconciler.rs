@@ -1,4 +1,4 @@
-//! The leader loop that completes the records which no node reports: those of directories, and the
+//! The leader loop that completes the records of directories, and the
 //! hostnames of slots. Tasks from before an upgrade or a recovery have not asked for either. It also binds
 //! the slots that wait for another service's volume, and releases the kept volumes that have a successor.
 

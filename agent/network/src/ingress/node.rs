@@ -116,7 +116,7 @@ impl Ingress {
         Ok(())
     }
 
-    /// Prompts the clients of tasks that are gone again. The answer to the first prompt may have been
+    /// Prompts the clients of tasks that are gone again. The response to the first prompt may have been
     /// balanced to a backend that is gone too. Never returns.
     pub async fn repeat_prompts(self: &Arc<Self>) {
         let send = |clients: Vec<_>| async move {

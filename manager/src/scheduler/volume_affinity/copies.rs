@@ -135,12 +135,20 @@ pub fn explain_dispute(
             ))
         });
     let (problem, advice) = if others.is_empty() && volume.is_directory() {
+        // A global service has no directory on another node to go to.
+        let newer = if slot.slot == 0 {
+            String::new()
+        } else {
+            format!(
+                "start or join the node with the newer directory; if the task still waits, constrain the service to that node, and then run `swarm volume forget {word} --node {host}`; "
+            )
+        };
         (
             format!(
                 "directory {name} on {host} was given up after the backup from which the cluster was restored"
             ),
             format!(
-                ": start the node with the newer directory; if that node has left the swarm, join it, constrain the service to it, and then run `swarm volume forget {word} --node {host}`; to use the older data on {host}, run {}",
+                ": {newer}to use the older data on {host}, run {}",
                 adopt(volume)
             ),
         )

@@ -101,6 +101,7 @@ fn a_directory_that_was_given_up_is_not_used_while_the_later_one_is_away() {
     let (mut world, [_, released, _]) = restored();
     let refusal = start(&mut world, "t1", "n1").unwrap_err();
     assert_eq!(refusal.code(), Code::Unavailable);
+    assert!(!assignments::of(&world.state, "n1", &[]).has_directories);
     send(&mut world, "n1", &released);
     let why = place(&world);
     assert!(why.contains("forget '/srv/my data' --node n1`"), "{why}");
@@ -115,6 +116,7 @@ fn a_slot_that_went_on_with_the_earlier_directory_waits_for_a_choice() {
         send(&mut world, "n1", &earlier);
         start(&mut world, "t1", "n1").unwrap();
         send(&mut world, "n2", &later);
+        assert!(!assignments::of(&world.state, "n2", &[]).has_directories);
         let why = place(&world);
         let command = format!("`swarm volume adopt '/srv/my data' {choice}`");
         assert!(why.contains(&command), "{why}");
@@ -125,6 +127,7 @@ fn a_slot_that_went_on_with_the_earlier_directory_waits_for_a_choice() {
         world.write(admin::adopt(&world.state, &request).unwrap().actions);
         send(&mut world, "n2", &later);
         assert_eq!(place(&world), choice);
+        assert!(assignments::of(&world.state, "n2", &[]).has_directories);
     }
 }
 
@@ -148,4 +151,27 @@ fn the_claim_of_another_node_takes_no_slot() {
     let (mut world, [.., later]) = restored();
     send(&mut world, "n3", &later);
     assert_eq!(place(&world), "n1");
+}
+
+#[test]
+fn a_slot_keeps_its_hostname_in_a_directory_that_the_backup_has_for_another_slot() {
+    let mut world = World::new();
+    world.write([create(database())]);
+    start(&mut world, "t1", "n1").unwrap();
+    world.write([create(task("other", &database(), 2, "n2"))]);
+    start(&mut world, "other", "n2").unwrap();
+    let hostnames = |world: &World| {
+        let mut records = world.state.volumes_on_node("n2");
+        records.next().unwrap().slot_hostnames.clone()
+    };
+    let backup = world.state.clone();
+    world.write(admin::forget(&world.state, &on("n1")).unwrap().0);
+    start(&mut world, "t2", "n2").unwrap();
+    let (report, expected) = (report_of(&world, "n2"), hostnames(&world));
+    world.state = backup;
+    assert_ne!(hostnames(&world), expected);
+    world.restore(false);
+    world.write(["n1", "n2"].map(|id| observe(id, NodeState::Ready)));
+    send(&mut world, "n2", &report);
+    assert_eq!(hostnames(&world), expected);
 }
