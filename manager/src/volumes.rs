@@ -25,7 +25,7 @@ pub(crate) mod lookup;
 pub(crate) mod options;
 pub mod overlap;
 pub(crate) mod reconciler;
-pub(crate) mod record;
+pub mod record;
 pub(crate) mod report;
 pub mod rivals;
 pub mod siblings;

@@ -294,7 +294,7 @@ impl Holder<'_> {
             }
             Some(volume) if volume.is_directory() => {
                 format!(
-                    "let the service run on {host}; or, {}",
+                    "to use that data, let the service run on {host}, for example by changing its constraints; {}",
                     volume.release_advice()
                 )
             }

@@ -13,7 +13,7 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tonic::{Code, Status};
 
-use super::{bindings, inventory, kept, lookup, record};
+use super::{bindings, claims, inventory, kept, lookup, record};
 use crate::orchestrator::renewal::with_new_tasks;
 use crate::orchestrator::view::{self, desire};
 use crate::scheduler::volume_affinity::vacancies;
@@ -164,6 +164,17 @@ fn release_other_volumes(
         from.displaced |= (is_left || from.former_slots != known.former_slots)
             && !known.is_directory()
             && state.allows(level::RESTORES).is_ok();
+        // A directory stays listed only if the admin has chosen between two that were both used.
+        let former = known.bindings.iter().map(VolumeBinding::claimed);
+        for slot in former.chain(known.former_slots.iter().cloned()) {
+            if known.is_directory()
+                && is_given_up(&slot)
+                && claims::is_in_dispute(state, known, &slot)
+            {
+                from.displaced = true;
+                claims::note_former(&mut from, slot);
+            }
+        }
         if is_left && is_lost(state, known) {
             adoption.actions.push(known.removal())
         } else {

@@ -165,7 +165,11 @@ pub(super) fn settle(
                 }
                 note_former(volume, slot);
             }
-            Outcome::Displaced => note_former(volume, slot),
+            Outcome::Displaced => {
+                // Without this mark, the record of an unused directory would be removed.
+                volume.displaced |= volume.is_directory() && as_of.is_some();
+                note_former(volume, slot);
+            }
         }
     }
     settlement
@@ -312,12 +316,16 @@ pub(super) fn settle_released(state: &State, directory: &mut ClusterVolume) -> S
     settlement
 }
 
+/// Whether the slot's binding to a volume of this name is disputed.
+pub(super) fn is_in_dispute(state: &State, volume: &ClusterVolume, slot: &ClaimedSlot) -> bool {
+    let mut holders = state.volumes_named(volume.name());
+    holders.any(|it| it.binding(slot).is_some_and(|it| it.disputed))
+}
+
 /// Whether the volume is one of the choices for a slot whose binding is disputed.
 pub(super) fn is_rival(state: &State, volume: &ClusterVolume) -> bool {
-    volume.former_slots.iter().any(|slot| {
-        let mut holders = state.volumes_named(volume.name());
-        holders.any(|it| it.binding(slot).is_some_and(|it| it.disputed))
-    })
+    let mut slots = volume.former_slots.iter();
+    slots.any(|slot| is_in_dispute(state, volume, slot))
 }
 
 /// Marks the bindings that a later claim no longer lists. The slot may have gone to a volume whose
@@ -356,7 +364,7 @@ fn presumed_slots(state: &State, volume: &ClusterVolume) -> Vec<ClaimedSlot> {
     bindings.map(VolumeBinding::claimed).collect()
 }
 
-fn note_former(volume: &mut ClusterVolume, slot: ClaimedSlot) {
+pub(super) fn note_former(volume: &mut ClusterVolume, slot: ClaimedSlot) {
     let slots = &mut volume.former_slots;
     if slots.len() < bindings::BINDINGS_MAX && !slots.contains(&slot) {
         slots.push(slot);

@@ -156,7 +156,8 @@ pub(super) fn decide(state: &State) -> Vec<StoreAction> {
                 || state
                     .volumes_named(volume.name())
                     .any(|it| !it.bindings.is_empty());
-            let is_needed = in_use || claims::is_rival(state, &volume);
+            let is_passed_over = volume.displaced && !volume.former_slots.is_empty();
+            let is_needed = in_use || is_passed_over || claims::is_rival(state, &volume);
             if !is_needed && volume.bindings.is_empty() && is_succeeded {
                 return Some(volume.removal());
             }

@@ -55,7 +55,8 @@ pub(crate) fn is_ready(state: &State, node_id: &str) -> bool {
 }
 
 /// Whether a Ready node has the volume's data.
-pub(crate) fn is_available(state: &State, volume: &ClusterVolume) -> bool {
+#[must_use]
+pub fn is_available(state: &State, volume: &ClusterVolume) -> bool {
     !volume.missing && is_ready(state, &volume.node_id)
 }
 

@@ -126,8 +126,14 @@ impl ClusterVolume {
     pub fn release_advice(&self) -> String {
         let (path, host) = (self.name(), &self.hostname);
         let word = self.name_in_command();
+        // A global service can be neither scaled nor moved.
+        if !self.bindings.is_empty() && self.bindings.iter().all(|it| it.slot == 0) {
+            return format!(
+                "its global service has a directory {path} of its own on each node; to give up the one on {host}, run `swarm volume forget {word} --node {host}`"
+            );
+        }
         format!(
-            "to run its service on another node, scale it to 0, copy the bound directory {path} there, add a constraint for that node, run `swarm volume forget {word} --node {host}`, move its other volumes there if it has any, and scale it up"
+            "to run its service on another node, scale it to 0, copy the bound directory {path} there (first move aside what that node has at this path), add a constraint for that node, run `swarm volume forget {word} --node {host}`, move its other volumes there if it has any, and scale it up"
         )
     }
 

@@ -12,7 +12,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
             "move the volumes to one node with `swarm volume move`".to_owned()
         }
         Code::NoSuitableNode if cause == Cause::VolumesOnNode => {
-            format!("remove the obstacle, which `swarm why {service}` names, or move the volumes to another node with `swarm volume move`; for a bind mount, copy the directory and run `swarm volume forget`")
+            format!("let the service run on the node that has its data, or move the volumes to another node with `swarm volume move`; for a bind mount, `swarm why {service}` has the steps")
         }
         Code::NoSuitableNode if cause == Cause::PortInUse => format!(
             "stop the program that uses the port, or publish another one: `swarm service update --publish-add … --publish-rm … {service}`"

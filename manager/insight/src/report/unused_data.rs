@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_manager::volumes::inventory;
+use swarm_manager::volumes::record::is_available;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     ClusterVolume, CopyState, DataCopy, RestorePhase, Service, Severity, VolumeRestore,
@@ -28,14 +29,15 @@ pub(super) fn check(view: &View<'_>, found: &mut Findings) {
             inventory,
             now: Some(view.now),
         };
-        for used in inventory.named(name) {
+        // The inventory has no directories.
+        for used in state.volumes_named(name) {
             let mut slots = used.bindings.iter();
             let Some(service) = slots.find_map(|it| state.service_by_name(&it.service_name)) else {
                 continue;
             };
-            let idle = inventory.named(name).iter();
-            let idle = idle.filter(|it| {
-                it.bindings.is_empty() && inventory.is_available(it) && it.has_diverged_from(used)
+            let idle = state.volumes_named(name).filter(|it| {
+                let may_be_newer = it.displaced || !it.is_directory();
+                may_be_newer && is_available(state, it) && it.has_diverged_from(used)
             });
             for idle in idle {
                 diverged(state, &words, service, (used, idle), found);
@@ -67,9 +69,9 @@ fn diverged(
     found: &mut Findings,
 ) {
     let (name, host, there) = (used.name(), &used.hostname, &idle.hostname);
-    let age = |volume| {
-        let copy = words.inventory.copy_of(volume);
-        copy.map_or_else(|| format!("volume {name}"), |it| words.dated(it))
+    let age = |volume: &ClusterVolume| match words.inventory.copy_of(volume) {
+        Some(copy) => words.dated(copy),
+        None => format!("{name} on {}", volume.hostname),
     };
     let text = format!("uses {name} on {host}, but {there} has a diverged copy of that volume");
     let together = linked(state, used);
@@ -79,15 +81,12 @@ fn diverged(
         let mut copies = state.volumes_named(other.name());
         copies.any(|it| it.node_id == idle.node_id && !it.missing && it.has_diverged_from(other))
     };
-    let names = Vec::from_iter(
-        together
-            .values()
-            .filter(has_diverged_there)
-            .map(|it| it.name()),
-    );
-    let adopt = names
-        .iter()
-        .map(|name| format!("`swarm volume adopt {name} {there} --from {host}`"));
+    let doubled = Vec::from_iter(together.values().filter(has_diverged_there).copied());
+    let names = Vec::from_iter(doubled.iter().map(|it| it.name()));
+    let adopt = doubled.iter().map(|it| {
+        let word = it.name_in_command();
+        format!("`swarm volume adopt {word} {there} --from {host}`")
+    });
     let lacking = together
         .values()
         .map(|it| it.name())
@@ -113,7 +112,7 @@ fn diverged(
         format!(
             "no task has used the restored data on {host}, so the copy on {there} has the newer data. {go_back}"
         )
-    } else if words.inventory.is_available(used) {
+    } else if is_available(state, used) {
         // A bind mount's directory keeps the service on its node.
         let fail_back = if together.values().any(|it| it.is_directory()) {
             String::new()
@@ -123,8 +122,8 @@ fn diverged(
             )
         };
         format!(
-            "each copy may have changes that the other lacks. To keep the data in use, save what you need from the copy, and run `swarm volume rm {} --node {there}`{fail_back}. {go_back}",
-            names.join(" ")
+            "each copy may have changes that the other lacks. To keep the data in use, save what you need from the copy, and run {}{fail_back}. {go_back}",
+            removal(&doubled, there)
         )
     } else {
         format!(
@@ -136,6 +135,19 @@ fn diverged(
         found.add(Code::Diverged, objects::service(service), text, advice)
     });
     found[finding].affects(objects::volume(idle));
+}
+
+/// Returns the commands that give up the copies of these volumes on `host`. No command deletes a directory.
+fn removal(volumes: &[&ClusterVolume], host: &str) -> String {
+    let (directories, volumes): (Vec<&ClusterVolume>, Vec<_>) =
+        volumes.iter().partition(|it| it.is_directory());
+    let names = Vec::from_iter(volumes.iter().map(|it| it.name())).join(" ");
+    let remove = (!names.is_empty()).then(|| format!("`swarm volume rm {names} --node {host}`"));
+    let forget = directories.iter().map(|it| {
+        let word = it.name_in_command();
+        format!("`swarm volume forget {word} --node {host}`")
+    });
+    Vec::from_iter(remove.into_iter().chain(forget)).join(" and ")
 }
 
 /// Returns, by ID, `first` and the volumes that must be on one node with it, because slots share them.
@@ -335,6 +347,31 @@ mod tests {
             };
             assert!(advice.iter().any(is_first), "{advice:?}");
         }
+    }
+
+    #[test]
+    fn a_diverged_directory_is_forgotten_instead_of_removed() {
+        let directories = ["h1", "h2"].map(|host| {
+            let mut directory = volume(host);
+            let details = directory.details.get_or_insert_default();
+            (details.name, details.driver) = ("/my data".to_owned(), "bind".to_owned());
+            if host == "h2" {
+                let slots = std::mem::take(&mut directory.bindings);
+                directory.former_slots = slots.iter().map(VolumeBinding::claimed).collect();
+                directory.displaced = true;
+            }
+            directory
+        });
+        let state = crate::testing::settled(state_with(directories));
+        let mut found = Findings::default();
+        check(&View::new(&state, NOW), &mut found);
+        let advice = found.finish().remove(0).advice;
+        assert!(advice.contains("forget '/my data' --node h2`"), "{advice}");
+        assert!(
+            advice.contains("adopt '/my data' h2 --from h1`"),
+            "{advice}"
+        );
+        assert!(!advice.contains("volume rm"), "{advice}");
     }
 
     #[test]

@@ -48,6 +48,9 @@ pub(super) fn advice(state: &State, task: &Task, wanted: &[&ClusterVolume]) -> S
     );
     if offers.len() == nodes.len() {
         choices
+    } else if wanted.iter().any(|it| it.is_directory()) {
+        // A directory cannot move, so the steps would replace the copies beside it.
+        format!("{choices}. Alternatively, {}", gather(state, task, wanted))
     } else {
         // The offers would only undo the choice of a node that lacks some of the volumes.
         format!("{}. Alternatively, {choices}", gather(state, task, wanted))

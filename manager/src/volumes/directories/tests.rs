@@ -80,6 +80,43 @@ fn place(world: &World) -> String {
     }
 }
 
+fn adopt(world: &mut World, node: &str) {
+    let request = AdoptVolumeRequest {
+        volume: Some(on(node)),
+        ..AdoptVolumeRequest::default()
+    };
+    world.write(admin::adopt(&world.state, &request).unwrap().actions);
+}
+
+/// Returns the nodes of the directories that stay listed as passed over.
+fn diverged(world: &World) -> Vec<&str> {
+    let all = || world.state.volumes_named(PATH);
+    let passed = all().filter(|it| it.displaced && all().any(|used| it.has_diverged_from(used)));
+    passed.map(|it| it.node_id.as_str()).collect()
+}
+
+#[test]
+fn a_later_directory_that_returns_after_a_choice_stays_listed_until_it_is_forgotten() {
+    let (mut world, [_, released, later]) = restored();
+    send(&mut world, "n1", &released);
+    adopt(&mut world, "n1");
+    send(&mut world, "n2", &later);
+    let why = place(&world);
+    assert_eq!((&*why, diverged(&world)), ("n1", vec!["n2"]));
+    world.write(admin::forget(&world.state, &on("n2")).unwrap().0);
+    world.write(reconciler::decide(&world.state));
+    assert_eq!(world.state.volumes_on_node("n2").count(), 0);
+}
+
+#[test]
+fn a_global_service_is_not_advised_to_move() {
+    let (world, _) = restored();
+    let mut directory = ClusterVolume::clone(world.state.volumes_named(PATH).next().unwrap());
+    assert!(directory.release_advice().contains("scale it to 0"));
+    directory.bindings[0].slot = 0;
+    assert!(!directory.release_advice().contains("scale"));
+}
+
 #[test]
 fn the_later_directory_wins_whichever_node_reports_first() {
     for order in [
@@ -120,12 +157,10 @@ fn a_slot_that_went_on_with_the_earlier_directory_waits_for_a_choice() {
         let why = place(&world);
         let command = format!("`swarm volume adopt '/srv/my data' {choice}`");
         assert!(why.contains(&command), "{why}");
-        let request = AdoptVolumeRequest {
-            volume: Some(on(choice)),
-            ..AdoptVolumeRequest::default()
-        };
-        world.write(admin::adopt(&world.state, &request).unwrap().actions);
+        adopt(&mut world, choice);
         send(&mut world, "n2", &later);
+        let other = if choice == "n1" { "n2" } else { "n1" };
+        assert_eq!(diverged(&world), [other]);
         assert_eq!(place(&world), choice);
         assert!(assignments::of(&world.state, "n2", &[]).has_directories);
     }
