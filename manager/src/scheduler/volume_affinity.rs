@@ -294,7 +294,7 @@ impl Holder<'_> {
             }
             Some(volume) if volume.is_directory() => {
                 format!(
-                    "to use that data, let the service run on {host}, for example by changing its constraints; {}",
+                    "to use that data, let the service run on {host} by changing the service or that node; {}",
                     volume.release_advice()
                 )
             }

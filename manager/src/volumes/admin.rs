@@ -164,13 +164,8 @@ fn release_other_volumes(
         from.displaced |= (is_left || from.former_slots != known.former_slots)
             && !known.is_directory()
             && state.allows(level::RESTORES).is_ok();
-        // A directory stays listed only if the admin has chosen between two that were both used.
-        let former = known.bindings.iter().map(VolumeBinding::claimed);
-        for slot in former.chain(known.former_slots.iter().cloned()) {
-            if known.is_directory()
-                && is_given_up(&slot)
-                && claims::is_in_dispute(state, known, &slot)
-            {
+        if known.is_directory() {
+            for slot in contested_slots(state, known, target).filter(is_given_up) {
                 from.displaced = true;
                 claims::note_former(&mut from, slot);
             }
@@ -182,6 +177,21 @@ fn release_other_volumes(
         }
     }
     Ok(())
+}
+
+/// Returns the slots for which the directory may have writes that `target` lacks, because they have
+/// used both. It stays listed for these slots.
+fn contested_slots(
+    state: &State,
+    directory: &ClusterVolume,
+    target: &ClusterVolume,
+) -> impl Iterator<Item = ClaimedSlot> {
+    let bound = directory.bindings.iter().map(VolumeBinding::claimed);
+    let former = directory.former_slots.iter().cloned();
+    let bound = bound.filter(|slot| target.former_slots.contains(slot));
+    bound.chain(
+        former.filter(|slot| directory.displaced || claims::is_in_dispute(state, directory, slot)),
+    )
 }
 
 /// Returns the bindings that go along with these slots: theirs from before a rename, so that its rollback

@@ -128,8 +128,7 @@ impl Reported {
         let cluster = claims::current(state);
         let listed = self.copies.iter().filter_map(|it| stored(state, node, it));
         let mut listed = BTreeMap::from_iter(listed.map(|it| (it.0.name().to_owned(), it)));
-        let is_later =
-            self.revision > 0 && cluster.is_some_and(|it| !it.has_seen_index(self.revision));
+        let is_cut_off = cluster.is_some_and(|it| !it.has_seen_index(self.revision));
         let mut settled = Vec::new();
         for known in state.volumes_on_node(&node.id) {
             if !known.is_directory() {
@@ -144,7 +143,8 @@ impl Reported {
                         directory.slot_hostnames.entry(slot).or_insert(hostname);
                     }
                 }
-                let settlement = if claim.is_none() && is_later {
+                let settlement = if claim.is_none() && is_cut_off && self.revision > known.version()
+                {
                     claims::settle_released(state, &mut directory)
                 } else {
                     claims::settle(state, &mut directory, claim.as_ref())

@@ -106,7 +106,7 @@ fn among_diverged(
                 .then(|| {
                     format!(
                         "`swarm volume adopt {} {host} --from {}`",
-                        used.name(),
+                        used.name_in_command(),
                         used.hostname
                     )
                 })
@@ -333,7 +333,8 @@ impl<'a> Reunion<'a> {
             let (name, host, there) = (copy.name(), &copy.hostname, &volume.hostname);
             if !copy.bindings.is_empty() {
                 steps.push(format!(
-                    "run `swarm volume adopt {name} {there} --from {host}`"
+                    "run `swarm volume adopt {} {there} --from {host}`",
+                    copy.name_in_command()
                 ));
             }
             if is_removed(copy) && copy.missing {

@@ -103,6 +103,11 @@ fn a_later_directory_that_returns_after_a_choice_stays_listed_until_it_is_forgot
     send(&mut world, "n2", &later);
     let why = place(&world);
     assert_eq!((&*why, diverged(&world)), ("n1", vec!["n2"]));
+    for (choice, other) in [("n1", "n2"), ("n2", "n1"), ("n2", "n1"), ("n1", "n2")] {
+        adopt(&mut world, choice);
+        world.write(reconciler::decide(&world.state));
+        assert_eq!(diverged(&world), [other]);
+    }
     world.write(admin::forget(&world.state, &on("n2")).unwrap().0);
     world.write(reconciler::decide(&world.state));
     assert_eq!(world.state.volumes_on_node("n2").count(), 0);

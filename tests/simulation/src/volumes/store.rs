@@ -378,8 +378,8 @@ impl VolumeCopies for SimVolumes {
         VolumeReport {
             copies: copies.collect(),
             removed: contents.removed.iter().cloned().collect(),
-            truncated: false,
             standbys: standbys.values().map(records::reported_standby).collect(),
+            ..VolumeReport::default()
         }
     }
 
