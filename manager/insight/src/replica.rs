@@ -247,7 +247,8 @@ fn running(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>) 
     });
     let text = format!("runs on {host}{elapsed}");
     let current_state = match failure {
-        Some(last) if ran < STABLE_AFTER => restarted(last, &text),
+        // A task that runs has overcome what kept its predecessor from starting.
+        Some(last) if last.began && ran < STABLE_AFTER => restarted(last, &text),
         _ => ReplicaState::healthy(text),
     };
     ReplicaState {

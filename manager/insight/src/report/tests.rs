@@ -145,6 +145,18 @@ fn a_crash_loop_is_never_healthy_between_its_attempts() {
 }
 
 #[test]
+fn a_refusal_and_its_advice_end_once_the_next_task_runs() {
+    let mut world = World::new();
+    world.pulling.insert("api");
+    world.deploy("api", &[], |_| ());
+    world.reject("volume-unavailable");
+    assert_eq!(report_of(&world).findings[0].code, "volume-unavailable");
+    world.pulling.clear();
+    world.wait(30);
+    assert_eq!(report_of(&world).findings, []);
+}
+
+#[test]
 fn rare_crashes_are_no_crash_loop_although_the_policy_counts_them_all() {
     let mut world = World::new();
     world.deploy("api", &[], |spec| {
