@@ -128,7 +128,12 @@ impl Reported {
         let cluster = claims::current(state);
         let listed = self.copies.iter().filter_map(|it| stored(state, node, it));
         let mut listed = BTreeMap::from_iter(listed.map(|it| (it.0.name().to_owned(), it)));
-        let is_cut_off = cluster.is_some_and(|it| !it.has_seen_index(self.revision));
+        // The record's version would not do: it changes when a restored task ends.
+        let is_later_than = |known: &ClusterVolume| {
+            cluster.is_some_and(|it| {
+                !it.has_seen_index(self.revision) && self.revision > it.point_of(known).index
+            })
+        };
         let mut settled = Vec::new();
         for known in state.volumes_on_node(&node.id) {
             if !known.is_directory() {
@@ -143,8 +148,7 @@ impl Reported {
                         directory.slot_hostnames.entry(slot).or_insert(hostname);
                     }
                 }
-                let settlement = if claim.is_none() && is_cut_off && self.revision > known.version()
-                {
+                let settlement = if claim.is_none() && is_later_than(known) {
                     claims::settle_released(state, &mut directory)
                 } else {
                     claims::settle(state, &mut directory, claim.as_ref())

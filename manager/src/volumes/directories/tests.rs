@@ -152,6 +152,31 @@ fn a_directory_that_was_given_up_is_not_used_while_the_later_one_is_away() {
 }
 
 #[test]
+fn a_directory_counts_as_given_up_although_its_record_has_changed_since_the_restore() {
+    let (mut world, [_, released, _]) = restored();
+    let mut known = ClusterVolume::clone(world.state.volumes_named(PATH).next().unwrap());
+    known.details.get_or_insert_default().in_use = false;
+    world.write(record::save(&world.state, known));
+    send(&mut world, "n1", &released);
+    assert!(place(&world).contains("was given up"), "{}", place(&world));
+}
+
+#[test]
+fn a_list_from_before_a_directory_was_bound_does_not_give_it_up() {
+    let (mut world, [_, _, later]) = restored();
+    let stale = VolumeReport {
+        directories: Vec::new(),
+        ..later
+    };
+    world.write(admin::forget(&world.state, &on("n1")).unwrap().0);
+    start(&mut world, "t2", "n3").unwrap();
+    world.restore(false);
+    world.write([observe("n3", NodeState::Ready)]);
+    send(&mut world, "n3", &stale);
+    assert_eq!(place(&world), "n3");
+}
+
+#[test]
 fn a_slot_that_went_on_with_the_earlier_directory_waits_for_a_choice() {
     for choice in ["n1", "n2"] {
         let (mut world, [earlier, _, later]) = restored();
