@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_manager::volumes::inventory;
 use swarm_manager::volumes::record::is_available;
+use swarm_manager::volumes::{excluding_service, inventory};
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     ClusterVolume, CopyState, DataCopy, RestorePhase, Service, Severity, VolumeRestore,
@@ -97,8 +97,17 @@ fn diverged(
             "; {there} has no copy of {lacking}, so the service then stops until you have followed the next steps in `swarm status`"
         ),
     };
+    let excluding = state
+        .node(&idle.node_id)
+        .and_then(|node| excluding_service(state, used, node));
+    let allow = excluding.map_or_else(String::new, |it| {
+        format!(
+            "change the constraints of {} to allow {there}, and ",
+            it.name()
+        )
+    });
     let go_back = format!(
-        "To use {} instead, and stop serving all that was written to {}, run {}{reunion}",
+        "To use {} instead, and stop serving all that was written to {}, {allow}run {}{reunion}",
         age(idle),
         age(used),
         Vec::from_iter(adopt).join(" and ")
@@ -313,7 +322,7 @@ fn waiting(state: &State, restore: &VolumeRestore, found: &mut Findings) {
 #[cfg(test)]
 mod tests {
     use swarm_proto::v1::VolumeBinding;
-    use swarm_store::testing::{create, node, transaction};
+    use swarm_store::testing::{create, node, transaction, update};
 
     use super::*;
     use crate::testing::{NOW, state_with, volume};
@@ -346,6 +355,27 @@ mod tests {
                     .is_some_and(|at| Some(at) < it.find(&adopt))
             };
             assert!(advice.iter().any(is_first), "{advice:?}");
+        }
+    }
+
+    #[test]
+    fn going_back_to_a_copy_names_the_constraints_that_exclude_its_node() {
+        let mut copy = volume("h2");
+        copy.former_slots = copy.bindings.drain(..).map(|it| it.claimed()).collect();
+        let state = state_with([volume("h1"), copy]);
+        let mut db = Service::clone(state.service("db").unwrap());
+        let task = db.spec.get_or_insert_default().task.get_or_insert_default();
+        task.placement.get_or_insert_default().constraints = vec!["node.id==h1".to_owned()];
+        let pinned = state.apply(state.index() + 1, &transaction([update(db)]));
+        for (state, is_named) in [(state.clone(), false), (pinned.unwrap().state, true)] {
+            let mut found = Findings::default();
+            check(&View::new(&state, NOW), &mut found);
+            let advice = found.finish().remove(0).advice;
+            assert_eq!(
+                advice.contains("to allow h2, and run"),
+                is_named,
+                "{advice}"
+            );
         }
     }
 
