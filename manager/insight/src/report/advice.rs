@@ -12,7 +12,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
             "move the volumes to one node with `swarm volume move`".to_owned()
         }
         Code::NoSuitableNode if cause == Cause::VolumesOnNode => {
-            format!("let the service run on the node that has its data, or move the volumes to another node with `swarm volume move`; for a bind mount, `swarm why {service}` has the steps")
+            format!("let the service run on the node that has its data, or move the volumes to another node with `swarm volume move`; for a bind mount, `swarm service ps --no-trunc {service}` has the steps")
         }
         Code::NoSuitableNode if cause == Cause::PortInUse => format!(
             "stop the program that uses the port, or publish another one: `swarm service update --publish-add … --publish-rm … {service}`"
@@ -97,6 +97,13 @@ fn for_constraint(service: &str, constraint: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn the_steps_for_a_bind_mount_are_in_the_message_of_its_task() {
+        let cause = super::Cause::VolumesOnNode.into();
+        let advice = super::for_replicas(super::Code::NoSuitableNode, "db", &cause);
+        assert!(advice.contains("`swarm service ps --no-trunc db`"));
+    }
+
     #[test]
     fn a_refused_pull_leads_to_the_command_that_renews_the_credentials() {
         let advice = super::for_replicas(
