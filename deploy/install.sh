@@ -51,6 +51,7 @@ Installs swarm from a release directory, after verifying its checksum, or uninst
   --purge              with --uninstall, also delete the volumes, images, cluster state and settings
 
 An installation restarts swarmd if systemd runs it, but does not start it. Containers keep running.
+It refuses to skip a release while swarmd runs in a swarm.
 USAGE
 }
 
@@ -117,15 +118,105 @@ set_method() {
     method=$1
 }
 
-# Prints the names of our packages whose state in dpkg matches the pattern $1.
-# Up to release 0.2.0 the package was called swarm. Debian's unrelated swarm has versions from 1.
-packages_in_state() {
-    dpkg-query -W -f='${db:Status-Status} ${Package} ${Version}\n' swarmd swarm 2>/dev/null |
-        grep -E "^($1) (swarmd |swarm 0\.)" | cut -d ' ' -f 2
-}
+# Whether the package's state in dpkg matches the pattern $1.
+is_package_in_state() { dpkg-query -W -f='${db:Status-Status}\n' swarmd 2>/dev/null | grep -qxE "$1"; }
 
 present='installed|unpacked|half-[a-z]*|triggers-[a-z]*'
-is_package_installed() { [ -n "$(packages_in_state "$present")" ]; }
+is_package_installed() { is_package_in_state "$present"; }
+
+# BEGIN checks: deploy/package copies this section into the package's maintainer scripts.
+
+has_systemd() { [ -d /run/systemd/system ]; }
+
+# Prints the PID of the process that listens on this host's socket, or nothing.
+socket_owner() {
+    socket=${SWARM_RUN_DIR:-/run/swarm}/swarm.sock
+    [ -S "$socket" ] || return 0
+    # The kernel lists the socket under the name that it was bound to, which has a suffix.
+    grep -F " $socket" /proc/net/unix | while read -r _ _ _ flags _ _ inode _; do
+        [ "$flags" = 00010000 ] || continue
+        # shellcheck disable=SC2012 # BusyBox's find lacks -lname.
+        ls -l /proc/[0-9]*/fd 2>/dev/null | sed -n "\\,^/proc/,h; /socket:\\[$inode\\]\$/{g; s,[^0-9],,gp;}"
+    done | while read -r pid; do
+        # In another mount namespace, the same name is another socket.
+        # shellcheck disable=SC3013 # Every sh on Linux has -ef.
+        if [ "/proc/$pid/root$socket" -ef "$socket" ]; then echo "$pid" && break; fi
+    done
+}
+
+# Prints the variable $2 of the process $1.
+variable_of() { tr '\0' '\n' 2>/dev/null <"/proc/$1/environ" | sed -n "s/^$2=//p"; }
+
+# Prints the PID of this host's swarmd, or nothing. During a trial that is the supervisor, to whose build the node may return.
+daemon_pid() {
+    pid=''
+    if has_systemd; then pid=$(systemctl show --value -p MainPID swarmd 2>/dev/null) || true; fi
+    if [ "${pid:-0}" = 0 ]; then
+        pid=$(socket_owner)
+        [ -n "$pid" ] || return 0
+        parent=$(sed -n 's/^PPid:[^0-9]*//p' "/proc/$pid/status")
+        [ -z "$(variable_of "$parent" SWARM_HANDOVER)" ] || pid=$parent
+    fi
+    [ ! -e "/proc/$pid/exe" ] || echo "$pid"
+}
+
+# Whether the swarmd with the PID $1 is in a swarm. Its API would depend on its release, so this reads its data directory.
+is_in_swarm() {
+    data=$(tr '\0' '\n' <"/proc/$1/cmdline" | sed -n '/^--data-dir$/{n; p;}; s/^--data-dir=//p')
+    data=${data:-$(variable_of "$1" SWARM_DATA_DIR)}
+    case ${data:=/var/lib/swarm} in /*) data=/proc/$1/root$data ;; *) data=/proc/$1/cwd/$data ;; esac
+    [ -e "$data/node.json" ]
+}
+
+# Prints the feature level of the program $1. The first release lacks the flag.
+level_of() { "$1" --feature-level 2>/dev/null </dev/null | grep -xE '[0-9]+' || echo 1; }
+
+# Fails if a swarmd runs in a swarm, and is more than one release older than the feature level $1.
+check_jump() {
+    pid=$(daemon_pid)
+    if [ -z "$pid" ] || ! is_in_swarm "$pid"; then return 0; fi
+    # After `swarm upgrade`, the installed program is not the one that runs.
+    [ "$(level_of "/proc/$pid/exe")" -lt $(($1 - 1)) ] || return 0
+    # Release 0.N.0 has the level N + 9. The advice is that of `jump_advice` in proto/src/level.rs.
+    previous=0.$(($1 - 10)).0
+    cat >&2 <<REFUSAL
+swarmd: this node runs a release before $previous, which is too old for a live upgrade. Nothing was installed.
+To upgrade, either upgrade the cluster to $previous first, or stop swarmd on all managers, install this release on every node, and then start the managers; containers keep running both ways.
+Stop swarmd on a worker too before you install this release there. See docs/upgrades.md.
+REFUSAL
+    return 1
+}
+
+# Whether dpkg has the package of 0.2.0 in a state that matches the pattern $1. Debian's unrelated swarm has versions from 1.
+has_former_package() { dpkg-query -W -f='${db:Status-Status} ${Version}\n' swarm 2>/dev/null | grep -qE "^($1) 0\."; }
+
+# Fails if it has, because the scripts of that package stop all containers and delete /var/lib/swarm.
+check_former_package() {
+    has_former_package "$1" || return 0
+    cat >&2 <<'REFUSAL'
+swarmd: this host still has the package `swarm` of release 0.2.0. Nothing was installed.
+Do not remove or purge that package first: that would stop the containers or delete the volumes. Instead:
+  1. Unless the package `swarmd` is installed, install that of release 0.6.0, which takes over safely.
+  2. If `dpkg -l swarm` still lists the former package, run `dpkg --purge swarm`.
+  3. Install this release.
+See docs/upgrades.md.
+REFUSAL
+    return 1
+}
+
+# END checks
+
+# Whether a release with the feature level $1 needs these checks. Up to 0.6.0, each can replace any earlier one while it runs.
+needs_checks() { [ "$1" -gt 15 ]; }
+
+# Exits unless the swarmd in $staging may replace the node's. A prefix that the node does not use is for the command only.
+check_archive() {
+    level=$(level_of "$staging/bin/swarmd")
+    needs_checks "$level" || return 0
+    if is_system_wide || { [ -e "$prefix/bin/swarmd" ] && is_in_use; }; then
+        check_former_package "$present" && check_jump "$level" || exit
+    fi
+}
 
 # Copies the file $1 of the release into $downloads.
 fetch() {
@@ -176,6 +267,7 @@ unpack() {
     if [ -d "$staging/bin" ] || [ "$method" != stdin ]; then
         cause=$("$staging/bin/swarmd" --version 2>&1 && "$staging/bin/swarm" --version 2>&1) ||
             fail "the programs do not run on this machine ($(echo "$cause" | tail -n 1)): use the static programs of a release"
+        check_archive
         is_current() { cmp -s "$staging/$1" "$prefix/$1" 2>/dev/null; }
     else
         is_current() { [ -e "$prefix/$1" ]; }
@@ -225,6 +317,9 @@ install_package() {
     is_root || fail "installing the package needs root: run as root, or pass --prefix ~/.local"
     [ ! -e /usr/local/bin/swarmd ] || fail "/usr/local/bin/swarmd would hide the package's programs: pass --prefix /usr/local to replace it"
     fetch_verified swarmd_ "_$(dpkg --print-architecture).deb"
+    # The package checks this too, but apt may install its dependencies first.
+    level=$(dpkg-deb --field "$verified" Feature-Level)
+    if needs_checks "${level:-1}"; then check_former_package "$present|config-files" && check_jump "$level" || exit; fi
     # apt reads the file as an unprivileged user.
     chmod 755 "$downloads"
     # Keeps an edited settings file without asking: standard input may be this script.
@@ -233,8 +328,6 @@ install_package() {
 }
 
 # BEGIN removal: deploy/package copies this section into the package's maintainer scripts.
-
-has_systemd() { [ -d /run/systemd/system ]; }
 
 # Stops swarmd and its containers, and removes what they have set up on the host. $1 is the directory of the programs.
 stop_node() {
@@ -274,25 +367,6 @@ reload_units() {
     fi
 }
 
-# Deletes the images, volumes and settings, and the machine's membership of its swarm.
-delete_data() {
-    for other in /usr/bin/swarmd /usr/local/bin/swarmd; do
-        if [ -e "$other" ]; then
-            echo "swarmd: keeping /var/lib/swarm, because $other is installed and may use it" >&2
-            return
-        fi
-    done
-    # The kernel lists the socket under the name that it was bound to, which has a suffix.
-    if [ -S /run/swarm/swarm.sock ] && grep -qF ' /run/swarm/swarm.sock' /proc/net/unix; then
-        echo "swarmd: keeping /var/lib/swarm, because a swarmd is running: uninstall it with its --prefix" >&2
-        return 1
-    fi
-    delete_directories /var/lib/swarm /run/swarm /etc/swarm /etc/systemd/system/swarmd.service.d \
-        /etc/systemd/system/swarmd-shutdown.service.d || return
-    # Without systemd, `swarm node add` sends the log there.
-    rm -f /var/log/swarmd.log
-}
-
 # Deletes directories, each of which may be a link or a mount point. Deletes none if anything is mounted below one.
 delete_directories() {
     for dir; do
@@ -316,6 +390,25 @@ delete_directories() {
 }
 
 # END removal
+
+# Deletes the images, volumes and settings, and the machine's membership of its swarm.
+delete_data() {
+    for other in /usr/bin/swarmd /usr/local/bin/swarmd; do
+        if [ -e "$other" ]; then
+            echo "swarmd: keeping /var/lib/swarm, because $other is installed and may use it" >&2
+            return
+        fi
+    done
+    # The kernel lists the socket under the name that it was bound to, which has a suffix.
+    if [ -S /run/swarm/swarm.sock ] && grep -qF ' /run/swarm/swarm.sock' /proc/net/unix; then
+        echo "swarmd: keeping /var/lib/swarm, because a swarmd is running: uninstall it with its --prefix" >&2
+        return 1
+    fi
+    delete_directories /var/lib/swarm /run/swarm /etc/swarm /etc/systemd/system/swarmd.service.d \
+        /etc/systemd/system/swarmd-shutdown.service.d || return
+    # Without systemd, `swarm node add` sends the log there.
+    rm -f /var/log/swarmd.log
+}
 
 # Whether a process runs the swarmd or the shim in $prefix, or what `swarm upgrade` has put in their place.
 is_in_use() {
@@ -366,7 +459,7 @@ uninstall_archive() {
     fi
     ! is_root || remove_docker_link "$prefix/bin"
     # The package owns the copies while dpkg knows it.
-    if is_system_wide && [ -z "$(packages_in_state "$present|config-files")" ]; then remove_settings; fi
+    if is_system_wide && ! is_package_in_state "$present|config-files"; then remove_settings; fi
     remove_files || fail "cannot remove the files in $prefix: run as root"
     ! is_system_wide || reload_units
 }
@@ -374,10 +467,9 @@ uninstall_archive() {
 uninstall_package() {
     action=--remove states=$present
     [ -z "$purge" ] || action=--purge states="$present|config-files"
-    for package in $(packages_in_state "$states"); do
-        is_root || fail "removing the package needs root: run as root"
-        dpkg "$action" "$package"
-    done
+    is_package_in_state "$states" || return 0
+    is_root || fail "removing the package needs root: run as root"
+    dpkg "$action" swarmd
 }
 
 uninstall() {
@@ -406,7 +498,7 @@ main() {
         uninstall </dev/null
         return
     fi
-    if [ -z "$method" ] && is_package_installed; then method=package; fi
+    if [ -z "$method" ] && { is_package_installed || has_former_package "$present"; }; then method=package; fi
     case $method in
     stdin) unpack ;;
     package) install_package ;;

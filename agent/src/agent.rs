@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use swarm_disk::{Disk, Threads};
 use swarm_engine::attachments::Attachments;
 use swarm_engine::tasks::expanded::expand;
@@ -34,6 +35,7 @@ use crate::assets;
 use crate::assignments::store::{LocalError, LocalState, LocalStore, WriteBatch};
 use crate::assignments::tables;
 use crate::assignments::tables::{Goal, Programmed};
+use crate::audit::Audit;
 use crate::directories::Directories;
 use crate::error::AgentError;
 use crate::garbage::{collect_garbage, collect_volumes};
@@ -144,6 +146,7 @@ pub struct Agent {
     reporter: Arc<Reporter>,
     broken: watch::Receiver<Option<LocalError>>,
     link: ManagerLink,
+    audit: Audit,
     programmed: watch::Receiver<Programmed>,
     goal: watch::Receiver<Goal>,
     requests: mpsc::Sender<Request>,
@@ -308,6 +311,8 @@ impl Agent {
             cancel.clone(),
         );
         let assets = assets::follow(deps.clone(), cancel.clone());
+        let (audit, auditor) = Audit::new(link.clone());
+        let auditor = cancel.clone().run_until_cancelled_owned(auditor).map(drop);
         let collector = collect_garbage(deps, collect, cancel.clone());
         let session_loop = SessionLoop {
             connector: config.connector,
@@ -341,6 +346,7 @@ impl Agent {
             reporter,
             broken,
             link,
+            audit,
             programmed: programmed_watch,
             goal: goal_watch,
             requests,
@@ -356,6 +362,7 @@ impl Agent {
                 ("image collector", tokio::spawn(collector)),
                 ("volume records", tokio::spawn(volumes)),
                 ("fences", tokio::spawn(renewer)),
+                ("audit", tokio::spawn(auditor)),
                 ("assets", tokio::spawn(assets)),
                 ("attachments", tokio::spawn(releaser)),
             ],
@@ -373,6 +380,12 @@ impl Agent {
     #[must_use]
     pub fn link(&self) -> ManagerLink {
         self.link.clone()
+    }
+
+    /// Returns the record of users' access to this node's tasks.
+    #[must_use]
+    pub fn audit(&self) -> Audit {
+        self.audit.clone()
     }
 
     /// Watches for a fatal failure of the local store. After such a failure, the agent accepts no
@@ -481,7 +494,11 @@ impl Agent {
         Ok(Owner::from(&*view.task))
     }
 
-    fn running_task(&self, reference: &str) -> Result<TaskView, AgentError> {
+    /// Like [`Self::find_task`], for a task whose container runs.
+    ///
+    /// # Errors
+    /// Fails as [`Self::exec`] does.
+    pub fn running_task(&self, reference: &str) -> Result<TaskView, AgentError> {
         let view = find(self.known_tasks(), reference)?;
         if !view.running {
             return Err(AgentError::NotRunning {

@@ -144,6 +144,7 @@ struct Sources {
     problems: watch::Receiver<Vec<String>>,
     tunnel_key: watch::Receiver<Bytes>,
     encryption: watch::Receiver<Option<EncryptionReport>>,
+    needs_relay: watch::Receiver<bool>,
 }
 
 impl Sources {
@@ -166,12 +167,14 @@ impl Sources {
             problems: dataplane.problems(),
             tunnel_key: dataplane.tunnel_key(),
             encryption: dataplane.encryption(),
+            needs_relay: dataplane.needs_relay(),
             dataplane,
         };
         first.taken_ports = sources.taken.ports().to_vec();
         first.problems = sources.all_problems();
         first.tunnel_key = sources.tunnel_key.borrow_and_update().clone();
         first.encryption = sources.encryption.borrow_and_update().clone();
+        first.needs_relay = *sources.needs_relay.borrow_and_update();
         Ok((sources, first))
     }
 
@@ -200,6 +203,10 @@ impl Sources {
                 Ok(()) = self.encryption.changed() => {
                     let report = self.encryption.borrow_and_update().clone();
                     sender.send_modify(|description| description.encryption = report);
+                }
+                Ok(()) = self.needs_relay.changed() => {
+                    let needs_relay = *self.needs_relay.borrow_and_update();
+                    sender.send_modify(|description| description.needs_relay = needs_relay);
                 }
                 Ok(()) = self.problems.changed() => {
                     let found = self.all_problems();
@@ -288,6 +295,7 @@ fn fixed(config: &DescriptionConfig) -> Result<NodeDescription, DescriptionError
         generic_resources: config.generic_resources.clone(),
         tunnel_key: Default::default(),
         encryption: None,
+        needs_relay: false,
         foreign_docker_socket: config.foreign_docker_socket,
     })
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use swarm_node_client::{Nodes, channel, needing};
+use swarm_node_client::{Nodes, channel};
 use swarm_proto::v1::docker_import_client::DockerImportClient;
 use swarm_proto::v1::docker_import_server::{DockerImport, DockerImportServer};
 use swarm_proto::v1::{
@@ -80,7 +80,7 @@ impl DockerImport for Service {
             }
             Route::Forward(mut node) => {
                 let response = node.call_docker(request).await;
-                response.map_err(needing("imports"))?.into_inner()
+                response?.into_inner()
             }
         };
         Ok(Response::new(response))
@@ -95,7 +95,7 @@ impl DockerImport for Service {
             Route::Local(engine) => image::import(&engine, &self.runtime, &request).await?,
             Route::Forward(mut node) => {
                 let response = node.import_image(request).await;
-                response.map_err(needing("imports"))?.into_inner()
+                response?.into_inner()
             }
         };
         Ok(Response::new(response))
@@ -112,7 +112,7 @@ impl DockerImport for Service {
             Route::Local(engine) => self.volumes.start(engine, request).boxed(),
             Route::Forward(mut node) => {
                 let response = node.import_volume(request).await;
-                response.map_err(needing("imports"))?.into_inner().boxed()
+                response?.into_inner().boxed()
             }
         };
         Ok(Response::new(messages))

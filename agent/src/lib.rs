@@ -4,6 +4,7 @@
 pub mod agent;
 mod assets;
 pub mod assignments;
+pub mod audit;
 pub mod backups;
 pub mod calls;
 pub mod description;

@@ -9,14 +9,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_proto::SessionId;
-use swarm_proto::cause::is_unknown_method;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 use crate::session::{Connector, SessionState};
-use crate::timing::{LINK_BACKOFF, OLD_MANAGER_RETRY, REQUEST_TIMEOUT};
+use crate::timing::{LINK_BACKOFF, REQUEST_TIMEOUT};
 
 /// One session with a manager.
 #[derive(Clone, PartialEq)]
@@ -126,19 +125,14 @@ impl ManagerLink {
         call(channel)
             .await
             .map(Response::into_inner)
-            .map_err(|status| {
+            .inspect_err(|_| {
                 // The connection may have been authenticated with a certificate that no longer counts.
                 self.shared.lock().take();
-                if is_unknown_method(&status) {
-                    Status::unimplemented(status.message())
-                } else {
-                    status
-                }
             })
     }
 
     /// Sends an idempotent request once there is a session, and again if a new session begins before
-    /// the response. Fails with `Unimplemented` if the manager's release lacks the method.
+    /// the response.
     pub(crate) async fn request<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -180,11 +174,7 @@ impl ManagerLink {
             };
             if let Some(Err(status)) = self.during(Some(&session), receiving).await {
                 tracing::debug!(%status, "the watch of {what} has ended");
-                let delay = if is_unknown_method(&status) {
-                    OLD_MANAGER_RETRY
-                } else {
-                    backoff.next_delay()
-                };
+                let delay = backoff.next_delay();
                 self.during(Some(&session), sleep(delay)).await;
             }
         }

@@ -33,10 +33,14 @@ pub(crate) fn collect(
             mounts: reporter.mount_facts(id),
             ..status
         });
-        Task {
+        let mut task = Task {
             status: status.or_else(|| task.status.clone()),
             ..Task::clone(task)
+        };
+        if let Some(spec) = &mut task.spec {
+            spec.map_logins(|login| (!login.is_hidden()).then_some(login));
         }
+        task
     });
     let views = held.networks.values();
     let networks = views.filter(|view| view.network.id != RELAY_TABLE);

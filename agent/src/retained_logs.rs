@@ -45,7 +45,7 @@ pub(crate) async fn collect(logs: &RetainedLogs, link: &ManagerLink, history_cha
     };
     let follow = async {
         loop {
-            // Managers send no notification about a service without tasks here, and older ones none at all.
+            // Managers send no notification about a service without tasks here.
             let pause = match release_forgotten(logs, link).await {
                 Ok(()) => GARBAGE_RETRY,
                 Err(status) => {

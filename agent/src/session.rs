@@ -239,13 +239,10 @@ impl SessionLoop {
         };
         let period = heartbeat_period(&registered);
         self.verify_manager(addr, &registered, &outbox).await?;
-        self.reporter
-            .set_level(registered.info.as_ref().map_or(0, |it| it.feature_level));
         if epoch(registered.info.as_ref()) > epoch(self.state.borrow().info.as_ref()) {
             self.reporter.revoke_acknowledgements();
         }
-        let mut heartbeats =
-            Heartbeats::new(period, registered.acknowledges_heartbeats, Instant::now());
+        let mut heartbeats = Heartbeats::new(period, Instant::now());
         heartbeats.inherited_stall = stall;
         self.begin(addr, registered);
         let mut live = Live::new(addr, outbox, inbox, heartbeats);
@@ -300,7 +297,7 @@ impl SessionLoop {
         self.state.send_modify(|state| {
             // Registering renews no lease: this manager may not reach the leader either.
             let lease_end = state.timing.lease_end.unwrap_or(now).min(longest);
-            state.timing.lease_end = registered.acknowledges_heartbeats.then_some(lease_end);
+            state.timing.lease_end = Some(lease_end);
             state.timing.granted_until = state.timing.granted_until.min(state.timing.lease_end);
             state.timing.round_trip = Duration::ZERO;
             state.manager = Some(addr.to_owned());

@@ -40,6 +40,10 @@ pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of manager requests such as attaching a standalone container to a network, as in Docker.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a task from the local store waits for its registry login before it pulls without it.
+pub(crate) const LOGIN_WAIT: Duration = Duration::from_secs(5);
+/// How long a user's access to a task waits for its record in the audit.
+pub(crate) const AUDIT_WAIT: Duration = Duration::from_secs(2);
 /// Delays before a watch or a step of a move is retried. They start short, because tasks may wait.
 pub(crate) const LINK_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
@@ -55,9 +59,6 @@ pub(crate) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const VOLUME_WAIT_NOTICE: Duration = Duration::from_secs(1);
 /// Delay between a change to the node's volumes and its report, so that changes share a report.
 pub(crate) const VOLUME_REPORT_DELAY: Duration = Duration::from_millis(100);
-/// Interval of requests to managers that are too old to know them. It bounds the time from the
-/// last manager's upgrade until the node's volumes are recorded.
-pub(crate) const OLD_MANAGER_RETRY: Duration = Duration::from_secs(10);
 /// Longest interval for asking whether the ended tasks that have anonymous volumes on this node are
 /// still in the task history.
 pub(crate) const HISTORY_INTERVAL: Duration = Duration::from_secs(15);

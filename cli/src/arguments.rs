@@ -33,7 +33,7 @@ const SERVICE_EQUIVALENTS: [(&str, &str); 9] = [
 ];
 
 /// Commands of Docker and similar tools that `swarm` lacks, each with a hint on what to use instead.
-const COMMANDS: [(&str, &str); 11] = [
+const COMMANDS: [(&str, &str); 12] = [
     ("swarm up", "use `swarm deploy`"),
     ("swarm down", "use `swarm stack rm STACK`"),
     (
@@ -44,6 +44,7 @@ const COMMANDS: [(&str, &str); 11] = [
         "swarm rollback",
         "use `swarm stack rollback STACK`, or `swarm service rollback SERVICE` for one service",
     ),
+    ("swarm stack undo", "use `swarm stack rollback STACK`"),
     (
         "swarm container",
         "use the top-level commands: `swarm run`, `swarm ps`, `swarm rm` …",

@@ -16,57 +16,96 @@ use swarm_proto::v1::RegistryAuth;
 use crate::output;
 
 /// Returns the credentials for an image's registry, if the user has logged in to it.
-pub fn for_image(image: &str) -> Option<RegistryAuth> {
+pub fn for_image(image: &str) -> Result<Option<RegistryAuth>, String> {
     for_server(&registry(image))
 }
 
+/// Like [`for_image`], for `--with-registry-auth`. Otherwise a `DOCKER_CONFIG` that does not exist is
+/// the usual way to ask for no credentials.
+pub fn for_nodes(image: &str) -> Result<Option<RegistryAuth>, String> {
+    if let Some(directory) = named_directory()
+        && let Err(error) = directory.metadata()
+    {
+        return Err(format!(
+            "cannot read DOCKER_CONFIG {}: {error}; correct it, or omit --with-registry-auth",
+            directory.display()
+        ));
+    }
+    for_image(image)
+}
+
+/// Like [`for_image`], for a query that the user has not asked for, and whose failure the caller handles.
+pub fn for_query(image: &str) -> Option<RegistryAuth> {
+    for_image(image).unwrap_or_else(|why| {
+        output::warn_once(&why);
+        None
+    })
+}
+
 /// Returns the stored credentials for a [`server`].
-pub fn for_server(server: &str) -> Option<RegistryAuth> {
+pub fn for_server(server: &str) -> Result<Option<RegistryAuth>, String> {
     let config = config()?;
-    let from_helper = helper(&config, server).and_then(|name| {
+    if let Some(name) = helper(&config, server) {
         let output = run_helper(name, "get", server).map_err(|error| error.to_string());
-        output
-            .and_then(|output| credential_helper::parse(&output))
-            .unwrap_or_else(|reason| {
-                output::warn_once(&format!(
-                    "cannot get the credentials for {server} from docker-credential-{name}: {reason}"
-                ));
-                None
-            })
-    });
-    from_helper.or_else(|| find(&config, server))
+        let found = output.and_then(|output| credential_helper::parse(&output));
+        let found = found.map_err(|reason| {
+            format!("cannot get the credentials for {server} from docker-credential-{name}: {reason}; repair that helper, or remove it from Docker's config.json")
+        })?;
+        if found.is_some() {
+            return Ok(found);
+        }
+    }
+    find(&config, server)
 }
 
 /// Returns the hosts of the registries that the user has logged in to.
-pub fn registries() -> Vec<String> {
-    let config = config().unwrap_or_default();
+pub fn registries() -> Result<Vec<String>, String> {
+    let config = config()?;
     let servers = config["auths"].as_object().into_iter().flatten();
-    servers.map(|(name, _)| host(name).to_owned()).collect()
+    Ok(servers.map(|(name, _)| host(name).to_owned()).collect())
 }
 
-fn config() -> Option<Value> {
-    let path = config_path()?;
-    let warn =
-        |reason: &String| output::warn_once(&format!("cannot read {}: {reason}", path.display()));
-    read_config(&path).inspect_err(warn).ok()?
+/// Returns the content of `config.json`, or `null` if there is none.
+fn config() -> Result<Value, String> {
+    let Some(path) = config_path() else {
+        return Ok(Value::Null);
+    };
+    read_config(&path).map_err(|why| {
+        format!(
+            "cannot read the credentials in {}: {why}; correct or delete the file",
+            path.display()
+        )
+    })
+}
+
+fn named_directory() -> Option<PathBuf> {
+    let named = std::env::var_os("DOCKER_CONFIG").filter(|path| !path.is_empty());
+    named.map(PathBuf::from)
 }
 
 fn config_path() -> Option<PathBuf> {
-    let directory = match std::env::var_os("DOCKER_CONFIG").filter(|path| !path.is_empty()) {
-        Some(directory) => PathBuf::from(directory),
-        None => std::env::home_dir()?.join(".docker"),
+    let directory = match named_directory() {
+        Some(directory) => directory,
+        None => swarm_flag_values::home_dir()?.join(".docker"),
     };
     Some(directory.join("config.json"))
 }
 
-/// Parses `config.json`. Returns `None` if it is missing or empty.
-fn read_config(path: &Path) -> Result<Option<Value>, String> {
-    match std::fs::read_to_string(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error.to_string()),
-        Ok(text) if text.trim().is_empty() => Ok(None),
-        Ok(text) => serde_json::from_str(text.trim_start_matches('\u{feff}'))
-            .map_err(|error| error.to_string()),
+/// Parses `config.json`. Returns `null` if it is missing or empty.
+fn read_config(path: &Path) -> Result<Value, String> {
+    let text = swarm_flag_values::optional_text_file(path)?.unwrap_or_default();
+    if text.trim().is_empty() {
+        return Ok(Value::Null);
+    }
+    let config: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
+    let is_object = |value: &Value| value.is_object() || value.is_null();
+    if [&config, &config["auths"], &config["credHelpers"]]
+        .into_iter()
+        .all(is_object)
+    {
+        Ok(config)
+    } else {
+        Err("expected a JSON object, in which \"auths\" and \"credHelpers\" are objects".to_owned())
     }
 }
 
@@ -142,8 +181,10 @@ fn entry_of<'a>(entries: &'a Value, server: &str) -> Option<&'a Value> {
 }
 
 /// Returns the credentials for a server that are stored in `config` itself.
-pub(crate) fn find(config: &Value, server: &str) -> Option<RegistryAuth> {
-    let entry = entry_of(config.get("auths")?, server)?;
+pub(crate) fn find(config: &Value, server: &str) -> Result<Option<RegistryAuth>, String> {
+    let Some(entry) = entry_of(&config["auths"], server) else {
+        return Ok(None);
+    };
     let text = |key: &str| {
         entry
             .get(key)
@@ -156,18 +197,24 @@ pub(crate) fn find(config: &Value, server: &str) -> Option<RegistryAuth> {
         password: text("password"),
         identity_token: text("identitytoken"),
     };
-    let decoded = base64::engine::general_purpose::STANDARD
-        .decode(text("auth"))
-        .ok()
-        .and_then(|bytes| String::from_utf8(bytes).ok());
-    if let Some((user, password)) = decoded.as_deref().and_then(|pair| pair.split_once(':')) {
+    let encoded = text("auth");
+    if !encoded.is_empty() {
+        // `base64` wraps long lines, which Docker accepts.
+        let decoded = base64::engine::general_purpose::STANDARD
+            .decode(encoded.replace(['\r', '\n'], ""))
+            .ok()
+            .and_then(|bytes| String::from_utf8(bytes).ok());
+        let pair = decoded.as_deref().and_then(|pair| pair.split_once(':'));
+        let (user, password) = pair.ok_or_else(|| {
+            format!("the \"auth\" of {server} in Docker's config.json is not USER:PASSWORD in base64: run `swarm login --username USER {server}`")
+        })?;
         user.clone_into(&mut found.username);
         password
             .trim_end_matches('\0')
             .clone_into(&mut found.password);
     }
     let empty = found.username.is_empty() && found.identity_token.is_empty();
-    (!empty).then_some(found)
+    Ok((!empty).then_some(found))
 }
 
 #[cfg(test)]
@@ -212,7 +259,7 @@ mod tests {
             "token.example": {"identitytoken": "t"},
             "empty.example": {},
         }});
-        let of = |image: &str| find(&config, &registry(image));
+        let of = |image: &str| find(&config, &registry(image)).unwrap();
         assert_eq!(of("nginx").unwrap().username, "hub");
         assert_eq!(of("library/nginx:1").unwrap().password, "secret");
         // Also when the reference names Docker Hub explicitly.
@@ -225,7 +272,7 @@ mod tests {
         assert_eq!(of("token.example/x").unwrap().identity_token, "t");
         assert_eq!(of("empty.example/x"), None);
         assert_eq!(of("other.example/x"), None);
-        assert_eq!(find(&json!([]), "nginx"), None);
+        assert_eq!(find(&json!([]), "nginx"), Ok(None));
     }
 
     #[test]

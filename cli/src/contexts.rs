@@ -31,8 +31,7 @@ pub struct Context {
     /// The cluster for which `node add` keeps this context; empty if the user has created it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub cluster_id: String,
-    /// The managers, in the order in which they are tried. Releases up to 0.5.0 use only `host`,
-    /// which is the first.
+    /// The managers, in the order in which they are tried. `host` is the first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub managers: Vec<Manager>,
 }
@@ -70,7 +69,7 @@ fn path() -> Option<PathBuf> {
     let configured = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
     let dir = configured.filter(|dir| dir.is_absolute());
     Some(
-        dir.or_else(|| Some(std::env::home_dir()?.join(".config")))?
+        dir.or_else(|| Some(swarm_flag_values::home_dir()?.join(".config")))?
             .join("swarm/contexts.json"),
     )
 }
@@ -78,10 +77,15 @@ fn path() -> Option<PathBuf> {
 impl Contexts {
     /// Reads the file, if there is one.
     pub fn load() -> Result<Self, String> {
-        let Some(path) = path().filter(|path| path.exists()) else {
+        let Some(path) = path() else {
             return Ok(Self::default());
         };
-        let text = swarm_flag_values::text_file(&path)?;
+        let text = swarm_flag_values::optional_text_file(&path).map_err(|why| {
+            format!("cannot read the contexts: {why}; make the file readable, or connect with -H or --socket")
+        })?;
+        let Some(text) = text else {
+            return Ok(Self::default());
+        };
         serde_json::from_str(&text).map_err(|error| {
             format!(
                 "{} is invalid: {error}; correct or delete it",
@@ -92,7 +96,7 @@ impl Contexts {
 
     /// Replaces the file atomically.
     pub fn save(&self) -> Result<(), String> {
-        let path = path().ok_or("cannot store contexts: HOME is not set")?;
+        let path = path().ok_or("cannot store contexts: set HOME to your home directory")?;
         let path = path.canonicalize().unwrap_or(path);
         let write = || -> io::Result<()> {
             let dir = path.parent().unwrap_or(Path::new("/"));
@@ -108,10 +112,10 @@ impl Contexts {
 
     /// Returns the name of the context that applies if no flag selects one.
     pub fn active(&self) -> String {
-        let variable = std::env::var("SWARM_CONTEXT")
-            .ok()
-            .filter(|it| !it.is_empty());
+        // A name that is not UTF-8 is that of no context, and must not select the current one.
+        let variable = std::env::var_os("SWARM_CONTEXT").filter(|it| !it.is_empty());
         variable
+            .map(|name| name.to_string_lossy().into_owned())
             .or(self.current.clone())
             .unwrap_or_else(|| DEFAULT.to_owned())
     }

@@ -31,6 +31,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::engine::{Api, Engine, Target};
 use crate::failure::{Failure, Result};
+use crate::level::ClusterLevel;
 use crate::output;
 
 /// A connection to swarmd.
@@ -222,6 +223,11 @@ impl Daemon {
     /// Fetches this node's information.
     pub async fn info(&self) -> Result<InfoResponse> {
         Ok(self.local().info(InfoRequest {}).await?.into_inner())
+    }
+
+    /// Fails if the managers are so old that they may drop or misread the settings in a request.
+    pub async fn check_level(&self) -> Result<ClusterLevel> {
+        ClusterLevel::checked(&self.info().await?)
     }
 
     /// Returns whether this node lacks the cluster state: it is a worker or in no swarm.

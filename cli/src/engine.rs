@@ -178,6 +178,8 @@ impl Engine {
             let forwarded = format!("{prefix}{}", request.uri()).parse();
             *request.uri_mut() = forwarded.map_err(|error| format!("invalid argument: {error}"))?;
         }
+        let path = request.uri().path();
+        let has_empty_name = path.contains("//") || path.ends_with('/');
         let stream = self.target.connect().await?;
         let hint = self.target.tls_host().map_or(
             "",
@@ -195,21 +197,16 @@ impl Engine {
         let status = response.status();
         let header = response.headers().get(cause::HEADER).cloned();
         let message = message(status, &whole(response).await.unwrap_or_default());
-        match cause::of_response(header, &message) {
-            Cause::UnknownEndpoint if self.target.task.is_some() => Err(
-                "this manager is too old to reach the tasks of other nodes: upgrade its swarmd"
-                    .into(),
-            ),
-            Cause::UnknownEndpoint if self.target.forwarded_node.is_some() => Err(
-                "this manager is too old to reach other nodes: upgrade its swarmd, or connect to the node with -H ssh://USER@HOST"
-                    .into(),
-            ),
-            cause => Err(Failure::Engine {
-                status,
-                message,
-                cause,
-            }),
-        }
+        let cause = match cause::of_response(header) {
+            // No release knows such a path.
+            Cause::UnknownEndpoint if has_empty_name => Cause::Other,
+            cause => cause,
+        };
+        Err(Failure::Engine {
+            status,
+            message,
+            cause,
+        })
     }
 
     /// Sends a request without a body, and decodes the response.

@@ -79,7 +79,7 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
     for file in &flags.env_file {
         env.extend(swarm_flag_values::env_file(file)?);
     }
-    env.extend(environment(&flags.env, |name| std::env::var(name).ok()));
+    env.extend(environment(&flags.env, swarm_flag_values::variable)?);
     let (task, target, unknown) = match locate::one(reference, target, Overview::Tasks).await? {
         Location::Standalone(_) => {
             return in_container(&flags, reference, command, env, &Engine::of(target)).await;
@@ -284,15 +284,19 @@ async fn forward_input(input: mpsc::Sender<ExecRequest>) {
 }
 
 /// Expands `--env` values. A bare name takes its value from the local environment, or is dropped.
-pub fn environment(flags: &[String], own: impl Fn(&str) -> Option<String>) -> Vec<String> {
-    let entry = |flag: &String| {
+pub fn environment(
+    flags: &[String],
+    own: impl Fn(&str) -> std::result::Result<Option<String>, String>,
+) -> std::result::Result<Vec<String>, String> {
+    let mut entries = Vec::new();
+    for flag in flags {
         if flag.contains('=') {
-            Some(flag.clone())
-        } else {
-            own(flag).map(|value| format!("{flag}={value}"))
+            entries.push(flag.clone());
+        } else if let Some(value) = own(flag)? {
+            entries.push(format!("{flag}={value}"));
         }
-    };
-    flags.iter().filter_map(entry).collect()
+    }
+    Ok(entries)
 }
 
 /// Waits for SIGTERM or SIGHUP, and returns the corresponding exit status.
@@ -313,8 +317,11 @@ mod tests {
     #[test]
     fn a_bare_variable_takes_its_local_value() {
         let flags = ["A=1", "HERE", "NOWHERE", "EMPTY="].map(str::to_owned);
-        let own = |name: &str| (name == "HERE").then(|| "a b".to_owned());
-        assert_eq!(environment(&flags, own), ["A=1", "HERE=a b", "EMPTY="]);
+        let own = |name: &str| Ok((name == "HERE").then(|| "a b".to_owned()));
+        assert_eq!(
+            environment(&flags, own).unwrap(),
+            ["A=1", "HERE=a b", "EMPTY="]
+        );
     }
 
     #[test]

@@ -10,6 +10,10 @@ use tonic::{Code, Status};
 
 const CONNECTION_LOST: &str = "The connection to the swarm daemon was lost: swarmd has stopped or was restarted. The request may have taken effect; check before you retry.";
 
+/// The error for a request that swarmd does not know.
+pub const TOO_OLD: &str =
+    "swarmd is too old for this command: finish the upgrade with `swarm upgrade`";
+
 /// The reason that a command failed.
 #[derive(Clone, Debug)]
 pub enum Failure {
@@ -75,6 +79,7 @@ impl Failure {
     /// Returns the message without a trailing newline; `None` if there is nothing to print.
     pub fn text(&self) -> Option<String> {
         match self {
+            _ if self.is_too_old() => Some(TOO_OLD.to_owned()),
             Self::Daemon(status) => {
                 Some(format!("Error response from daemon: {}", status.message()))
             }
@@ -90,7 +95,7 @@ impl Failure {
     /// Returns the message for use within a sentence.
     pub fn reason(&self) -> String {
         match self {
-            Self::Daemon(status) => status.message().to_owned(),
+            Self::Daemon(status) if !self.is_too_old() => status.message().to_owned(),
             other => other.text().unwrap_or_default(),
         }
     }
@@ -152,9 +157,20 @@ impl Failure {
         }
     }
 
-    /// Returns whether the Docker API responded with 404 Not Found.
+    /// Returns whether swarmd does not know the request's method or path.
+    pub fn is_too_old(&self) -> bool {
+        match self {
+            // With a message, this code means an unsupported change, such as renaming a service.
+            Self::Daemon(status) if status.code() == Code::Unimplemented => {
+                status.message().is_empty() || self.cause() == Cause::UnknownEndpoint
+            }
+            _ => self.cause() == Cause::UnknownEndpoint,
+        }
+    }
+
+    /// Returns whether the Docker API responded that an object does not exist.
     pub fn is_missing(&self) -> bool {
-        self.has_status(StatusCode::NOT_FOUND)
+        self.has_status(StatusCode::NOT_FOUND) && !self.is_too_old()
     }
 
     /// Returns whether the Docker API responded with this status.
@@ -190,6 +206,23 @@ mod tests {
             "permission denied: `swarm why` needs the admin role"
         );
         assert_eq!(named("a bind mount needs the admin role"), None);
+    }
+
+    #[test]
+    fn only_an_unknown_method_or_path_means_that_swarmd_is_too_old() {
+        let path = Failure::Engine {
+            status: StatusCode::NOT_FOUND,
+            message: "page not found".to_owned(),
+            cause: Cause::UnknownEndpoint,
+        };
+        assert!(!path.is_missing());
+        for unknown in [path, Status::unimplemented("").into()] {
+            assert_eq!(unknown.text().as_deref(), Some(TOO_OLD));
+            assert_eq!(unknown.reason(), TOO_OLD);
+        }
+        let unsupported = "renaming services is not supported";
+        let failure = Failure::from(Status::unimplemented(unsupported));
+        assert_eq!(failure.reason(), unsupported);
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub fn docker_config(data: &[u8]) {
     let Ok(config) = serde_json::from_str(config) else {
         return;
     };
-    if let Some(found) = auth::find(&config, &auth::registry(image)) {
+    if let Ok(Some(found)) = auth::find(&config, &auth::registry(image)) {
         assert!(!found.username.is_empty() || !found.identity_token.is_empty());
         assert!(!found.password.contains('\0') || !found.password.ends_with('\0'));
     }

@@ -31,6 +31,8 @@ mod way_back;
 
 use std::collections::BTreeSet;
 
+use swarm_proto::confirmation::outdated_message;
+
 use self::batch::Batch;
 use self::docker::Docker;
 use self::execute::Run;
@@ -45,6 +47,9 @@ use crate::failure::{Failure, Result};
 use crate::output;
 
 pub async fn run(flags: Import, daemon: &Daemon) -> Result {
+    if !flags.check {
+        daemon.check_level().await?;
+    }
     let place = &snapshot::find_manager(daemon, &flags.from).await?;
     let docker = Docker { daemon, place };
     let mut snapshot = Snapshot::read(docker, &flags).await?;
@@ -58,7 +63,7 @@ pub async fn run(flags: Import, daemon: &Daemon) -> Result {
     let names = groups.iter().flat_map(|it| it.services.clone()).collect();
     snapshot
         .resolve_images(daemon, &names, flags.with_registry_auth)
-        .await;
+        .await?;
     let mut batches = Vec::new();
     for group in &groups {
         batches.push(checked_plan(daemon, &snapshot, group, &flags).await);
@@ -84,10 +89,16 @@ pub async fn run(flags: Import, daemon: &Daemon) -> Result {
         interrupts: Interrupts::catch()?,
         snapshot,
     };
-    secrets::clean_up(docker, &session.snapshot.hosts).await?;
     let mut due = groups.iter().zip(&batches).filter(|(_, it)| is_due(it));
-    while let Some((group, _)) = due.next() {
-        if let Err(failure) = session.import(group).await {
+    if !flags.yes {
+        // No group moves if a later one has changed during the prompt. The first is checked below.
+        for (group, shown) in due.clone().skip(1) {
+            session.plan_again(group, shown).await?;
+        }
+    }
+    secrets::clean_up(docker, &session.snapshot.hosts).await?;
+    while let Some((group, shown)) = due.next() {
+        if let Err(failure) = session.import(group, shown).await {
             let mut lines = failure.lines();
             lines.extend(refusals(&batches).err().iter().flat_map(Failure::lines));
             lines.extend(due.map(|(_, it)| format!("Not imported yet: {}.", it.title)));
@@ -112,7 +123,8 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    async fn import(&mut self, group: &Group) -> Result {
+    /// Plans a group on a new snapshot. Fails if that exceeds what the user has confirmed.
+    async fn plan_again(&mut self, group: &Group, shown: &Batch) -> Result<Batch> {
         let (docker, flags, interrupts) = (self.docker, self.flags, &mut self.interrupts);
         // Earlier batches have created shared objects, and Docker's tasks may have moved.
         self.snapshot = Snapshot {
@@ -124,7 +136,7 @@ impl Session<'_> {
         let mut batches = [interrupts.allow(planning).await?];
         batch::check_space(&mut batches);
         refusals(&batches)?;
-        let [batch] = &batches;
+        let [batch] = batches;
         if batch
             .secrets
             .iter()
@@ -132,14 +144,26 @@ impl Session<'_> {
         {
             return Err(format!("the secrets of {} have changed; try again", batch.title).into());
         }
+        if !flags.yes && !batch.is_covered_by(shown) {
+            return Err(format!(
+                "{} has changed since the plan was shown, and was not imported: run the command again",
+                batch.title
+            )
+            .into());
+        }
+        Ok(batch)
+    }
+
+    async fn import(&mut self, group: &Group, shown: &Batch) -> Result {
+        let batch = self.plan_again(group, shown).await?;
         if batch.is_empty() {
             return Ok(());
         }
         let run = Run {
-            docker,
-            snapshot,
-            batch,
-            interrupts,
+            docker: self.docker,
+            snapshot: &self.snapshot,
+            batch: &batch,
+            interrupts: &mut self.interrupts,
         };
         run.execute().await
     }
@@ -232,6 +256,14 @@ async fn revert(
         flags,
         "The services are down until Docker has started them.",
     )?;
+    if !flags.yes {
+        let snapshot = Snapshot::read(docker, flags).await?;
+        let mut current = Revert::plan(&snapshot, groups);
+        current.pin_images(docker.daemon, &snapshot).await;
+        if current != revert {
+            return Err(outdated_message("a service or its data").into());
+        }
+    }
     revert.execute(docker).await?;
     secrets::clean_up(docker, &snapshot.hosts).await
 }

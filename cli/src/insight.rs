@@ -23,7 +23,7 @@ pub enum Command {
     Status(status::Status),
     Whatif(whatif::Whatif),
     Events(events::Events),
-    /// List changes made by users, with user name and source address (default: the last hour)
+    /// List changes made by users and their access to tasks, with user name and source address (default: the last hour)
     Audit(events::Events),
     Diff(diff::Diff),
     Show(show::Show),

@@ -2,16 +2,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use prost_types::Timestamp;
-use swarm_proto::rollout::{Listed, judge};
-use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    AssessServicesRequest, AssessServicesResponse, AssessedService, ListTasksRequest, ObjectKind,
-    RunVerdict, ServiceAssessment,
+    AssessServicesRequest, AssessServicesResponse, AssessedService, ObjectKind, RunVerdict,
+    ServiceAssessment,
 };
-use tonic::Code;
 
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
@@ -86,13 +83,13 @@ impl<'a> Judge<'a> {
             any_version: self.any_version,
             since: self.since.get(),
         };
-        let ask = async || match self.daemon.control().assess_services(request.clone()).await {
-            Err(status)
-                if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
-            {
-                self.for_older_manager(&request).await
-            }
-            response => Ok(response?.into_inner()),
+        let ask = async || {
+            let response = self
+                .daemon
+                .control()
+                .assess_services(request.clone())
+                .await?;
+            Ok(response.into_inner())
         };
         let response = retry::across_failover(ask).await?;
         self.since.set(response.since);
@@ -104,30 +101,6 @@ impl<'a> Judge<'a> {
     /// result, because a service that keeps crashing runs between its crashes.
     pub fn last_answer(&self) -> Vec<ServiceAssessment> {
         self.last_answer.borrow().clone()
-    }
-
-    /// Applies the same rules here.
-    async fn for_older_manager(
-        &self,
-        request: &AssessServicesRequest,
-    ) -> Result<AssessServicesResponse> {
-        let listed = Listed {
-            services: self.daemon.services(Default::default()).await?,
-            tasks: self
-                .daemon
-                .tasks(ListTasksRequest {
-                    with_one_offs: true,
-                    ..Default::default()
-                })
-                .await?,
-        };
-        let now = self.daemon.info().await.ok().and_then(|it| it.now);
-        Ok(judge(
-            request,
-            &listed,
-            since_epoch(&now.unwrap_or(SystemTime::now().into())),
-            |_| true,
-        ))
     }
 
     /// Waits until the services run. The error for a failure, or after `limit`, says what is `done`.

@@ -31,6 +31,7 @@ mod import;
 mod insight;
 mod judge;
 mod keys;
+mod level;
 mod locate;
 mod login;
 mod logs;

@@ -87,7 +87,7 @@ pub fn logout(flags: &Logout) -> Result {
 fn credentials(flags: Login, server: &str) -> Result<RegistryAuth> {
     if flags.username.is_none()
         && flags.password.is_none()
-        && let Some(stored) = auth::for_server(server)
+        && let Some(stored) = auth::for_server(server)?
     {
         output::warn("Authenticating with existing credentials; use --username for new ones.");
         return Ok(stored);

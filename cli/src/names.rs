@@ -229,7 +229,7 @@ async fn list(kind: Kind, target: &Target) -> Result<Vec<String>> {
             .into_keys()
             .chain([DEFAULT.to_owned()])
             .collect(),
-        Kind::Registry => auth::registries(),
+        Kind::Registry => auth::registries()?,
     })
 }
 

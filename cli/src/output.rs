@@ -131,6 +131,20 @@ pub fn confirmed(warning: &str) -> Result<bool> {
     Ok(read.is_ok() && answer.trim().eq_ignore_ascii_case("y"))
 }
 
+/// Like [`confirmed`], for a removal of the objects with these names.
+pub fn confirmed_list(warning: &str, names: &[&str]) -> Result<bool> {
+    let mut lines = vec![warning.to_owned()];
+    lines.extend(
+        names
+            .iter()
+            .map(|name| format!("  {}", swarm_text::escape(name))),
+    );
+    if names.is_empty() {
+        lines.push("There are none at present.".to_owned());
+    }
+    confirmed(&lines.join("\n"))
+}
+
 /// Returns the first twelve characters of an ID.
 pub fn short(id: &str) -> &str {
     id.get(..12).unwrap_or(id)

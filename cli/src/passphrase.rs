@@ -5,7 +5,7 @@ use std::io::{IsTerminal as _, Read as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use swarm_flag_values::secret_file_name;
+use swarm_flag_values::{secret_file_name, variable};
 use swarm_text::Decoded;
 
 use crate::failure::Result;
@@ -33,7 +33,7 @@ impl Passphrase {
     /// Whether reading it would consume standard input.
     pub fn needs_stdin(&self) -> bool {
         self.passphrase_file.is_none()
-            && std::env::var("SWARM_PASSPHRASE").is_err()
+            && std::env::var_os("SWARM_PASSPHRASE").is_none()
             && !std::io::stdin().is_terminal()
     }
 
@@ -54,7 +54,7 @@ impl Passphrase {
     }
 
     fn read(&self, is_new: bool) -> Result<Vec<String>> {
-        let forms = match (&self.passphrase_file, std::env::var("SWARM_PASSPHRASE")) {
+        let forms = match (&self.passphrase_file, variable("SWARM_PASSPHRASE")) {
             (Some(path), _) => {
                 let mut data = Vec::new();
                 let read = File::open(path).and_then(|it| it.take(FILE_MAX).read_to_end(&mut data));
@@ -66,8 +66,9 @@ impl Passphrase {
                 }
                 forms(decoded.text.lines().next().unwrap_or_default())
             }
-            (None, Ok(given)) => forms(&given),
-            (None, Err(_)) => {
+            (None, Err(why)) => return Err(why.into()),
+            (None, Ok(Some(given))) => forms(&given),
+            (None, Ok(None)) => {
                 let typed = prompt_secret("Passphrase: ")?;
                 if is_new
                     && std::io::stdin().is_terminal()

@@ -3,7 +3,6 @@
 pub mod autoscale;
 mod common;
 pub(crate) mod create;
-pub(crate) mod features;
 mod files;
 pub(crate) mod flags;
 mod history;
@@ -104,7 +103,6 @@ async fn change(
     loop {
         let service = get(daemon, reference).await?;
         let spec = new(&service)?;
-        features::check(daemon, &spec).await?;
         let request = UpdateServiceRequest {
             replace_route_options: true,
             service_id: service.id.clone(),

@@ -49,7 +49,6 @@ pub enum Command {
     Ps(Ps),
     #[command(alias = "remove", alias = "down")]
     Rm(rm::Rm),
-    #[command(visible_alias = "undo")]
     Rollback(rollback::Undo),
     Services(ls::Services),
 }

@@ -11,13 +11,12 @@ pub mod json;
 pub mod locations;
 pub mod moves;
 mod owners;
+mod prune;
 pub mod restore;
 mod revive;
 
 use std::collections::BTreeMap;
 
-use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
-use swarm_docker_api::engine::system::Info;
 use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
 use swarm_flag_values::key_values;
 
@@ -28,7 +27,6 @@ use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::Result;
 use crate::node_choice::{Nodes, OneNode};
 use crate::output;
-use crate::output::human::show_bytes;
 use crate::output::list::{self, Columns, Format, Row};
 
 const COLUMNS: Columns = &[("Driver", "DRIVER"), ("Name", "VOLUME NAME")];
@@ -46,7 +44,7 @@ pub enum Command {
     Ls(Ls),
     Move(moves::Move),
     Owners(owners::Owners),
-    Prune(Prune),
+    Prune(prune::Prune),
     Restore(restore::Restore),
     Revive(revive::Revive),
     #[command(alias = "remove")]
@@ -98,22 +96,6 @@ pub struct Ls {
     format: Format,
 }
 
-/// Remove unused local volumes
-#[derive(clap::Args, Clone, Debug)]
-pub struct Prune {
-    #[command(flatten)]
-    node: OneNode,
-    /// Remove all unused volumes, not just anonymous ones
-    #[arg(short, long)]
-    all: bool,
-    /// Provide filter values (e.g. "label=<label>")
-    #[arg(long)]
-    filter: Vec<String>,
-    /// Do not prompt for confirmation
-    #[arg(short, long)]
-    force: bool,
-}
-
 /// Remove one or more volumes
 #[derive(clap::Args, Clone, Debug)]
 pub struct Rm {
@@ -148,7 +130,7 @@ pub async fn run(command: Command, target: &Target) -> Result {
         Command::Ls(flags) => ls(flags, target).await,
         Command::Move(flags) => moves::run(flags, &daemon().await?).await,
         Command::Owners(flags) => owners::list(&flags, target).await,
-        Command::Prune(flags) => prune(flags, target).await,
+        Command::Prune(flags) => prune::run(flags, target).await,
         Command::Restore(flags) => restore::run(flags, &daemon().await?).await,
         Command::Revive(flags) => revive::run(flags, target).await,
         Command::Rm(flags) => rm(flags, target).await,
@@ -221,39 +203,6 @@ fn marked_name(volume: &Volume, standby: Option<&String>) -> String {
             None => volume.name.clone(),
         },
     }
-}
-
-async fn prune(flags: Prune, target: &Target) -> Result {
-    let engine = flags.node.engine(target).await?;
-    let what = if flags.all {
-        "all local volumes not used by at least one container"
-    } else {
-        "anonymous local volumes not used by at least one container, and the old copies of moved volumes"
-    };
-    if !flags.force {
-        let place = if target.remote().is_some() || flags.node.is_given() {
-            let Info { name, .. } = engine.fetch(ApiRequest::get(&["info"])).await?;
-            format!(", on node {},", swarm_text::escape(&name))
-        } else {
-            String::new()
-        };
-        if !output::confirmed(&format!("WARNING! This will remove{place} {what}."))? {
-            return Ok(());
-        }
-    }
-    let mut given = flags.filter;
-    if flags.all {
-        given.push("all=true".to_owned());
-    }
-    let call = ApiRequest::post(&["volumes", "prune"]).some("filters", filters(&given)?.as_deref());
-    let (removed, freed) = engine.fetch::<VolumePruneReport>(call).await?.into_parts();
-    if !removed.is_empty() {
-        output::line("Deleted Volumes:")?;
-        output::lines(&removed)?;
-        output::line("")?;
-    }
-    let freed = show_bytes(freed);
-    output::line(&format!("Total reclaimed space: {freed}"))
 }
 
 async fn rm(flags: Rm, target: &Target) -> Result {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{GetVolumeWarningsRequest, Task, TaskStatus};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::daemon::Daemon;
 use crate::failure::Failure;
@@ -22,7 +22,6 @@ pub async fn print(daemon: &Daemon, services: Vec<String>) {
     }
     match fetch(daemon, services).await {
         Ok(warnings) => warnings.iter().for_each(|text| output::warn(text)),
-        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {}
         Err(status) => {
             let reason = Failure::from(status).text().unwrap_or_default();
             output::warn(&format!("cannot check the volumes: {reason}"));
@@ -31,10 +30,7 @@ pub async fn print(daemon: &Daemon, services: Vec<String>) {
 }
 
 async fn fetch(daemon: &Daemon, services: Vec<String>) -> Result<Vec<String>, Status> {
-    let request = GetVolumeWarningsRequest {
-        services,
-        images: Vec::new(),
-    };
+    let request = GetVolumeWarningsRequest { services };
     let response = daemon.volume_control().get_volume_warnings(request).await?;
     Ok(response.into_inner().warnings)
 }

@@ -59,7 +59,7 @@ impl VolumeBackups for Service {
         }
         let mut holder = remote::connect(&*self.nodes, &node_id).await?;
         let messages = holder.backup_volume(terms.request(request)?).await;
-        let messages = messages.map_err(remote::explained)?.into_inner();
+        let messages = messages?.into_inner();
         Ok(Response::new(messages.boxed()))
     }
 
@@ -83,8 +83,6 @@ impl VolumeBackups for Service {
         let mut target = remote::connect(&*self.nodes, &node_id).await?;
         let messages = stream::iter([first]).chain(rest);
         let restored = target.restore_volume(messages).await;
-        Ok(Response::new(
-            restored.map_err(remote::explained)?.into_inner(),
-        ))
+        Ok(Response::new(restored?.into_inner()))
     }
 }

@@ -10,6 +10,9 @@ use nix::unistd::{AccessFlags, access};
 use serde::Deserialize;
 use swarm_proto::v1::GenericResource;
 
+/// The configuration file, unless the user names another.
+const DEFAULT_PATH: &str = "/etc/swarm/swarmd.toml";
+
 /// The swarm node daemon. Runs the agent on every node, and the manager on manager nodes.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "swarmd", version)]
@@ -20,8 +23,8 @@ pub struct Args {
     /// Directory for runtime state that need not survive a reboot: sockets, namespaces
     #[arg(long, default_value = "/run/swarm", env = "SWARM_RUN_DIR")]
     pub run_dir: PathBuf,
-    /// Configuration file; the defaults apply if it does not exist
-    #[arg(long, default_value = "/etc/swarm/swarmd.toml", env = "SWARM_CONFIG")]
+    /// Configuration file; only the default one may be absent
+    #[arg(long, default_value = DEFAULT_PATH, env = "SWARM_CONFIG")]
     pub config: PathBuf,
     /// Log in JSON format, one object per line
     #[arg(long)]
@@ -178,7 +181,9 @@ fn syntax_error(text: &str, error: &toml::de::Error) -> String {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("cannot read {path}: {source}")]
+    #[error(
+        "cannot read {path}: {source}; make that file readable, or name another with --config or SWARM_CONFIG"
+    )]
     Read {
         /// The file.
         path: PathBuf,
@@ -196,7 +201,7 @@ pub enum ConfigError {
 }
 
 impl File {
-    /// Reads the file. A missing file yields the defaults.
+    /// Reads the file. Without a file at the default path, yields the defaults.
     ///
     /// # Errors
     /// Fails if the file cannot be read or has invalid values; the error lists all of them.
@@ -219,7 +224,9 @@ impl File {
                 path: path.to_owned(),
                 problems: swarm_text::secrets::mask(&problems).into_owned(),
             }),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
+            Err(_) if path == Path::new(DEFAULT_PATH) && swarm_text::is_absent(path) => {
+                Ok(Self::default())
+            }
             Err(source) => Err(ConfigError::Read {
                 path: path.to_owned(),
                 source,
@@ -467,6 +474,13 @@ mod tests {
         );
         std::fs::write(&path, text("/bin/sh")).unwrap();
         assert!(File::load(&path).is_ok());
+    }
+
+    #[test]
+    fn a_named_file_must_exist() {
+        let dir = tempfile::tempdir().unwrap();
+        let error = File::load(&dir.path().join("typo.toml")).unwrap_err();
+        assert!(error.to_string().contains("typo.toml: No such file"));
     }
 
     #[test]

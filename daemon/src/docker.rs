@@ -5,11 +5,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use swarm_docker::EngineInfo;
+use swarm_docker::{EngineInfo, TaskAudit};
 use swarm_docker_http::{Services, on_behalf_of};
 use swarm_identity::{AuthorizeLayer, Principal};
 use swarm_node_client::{Io, Nodes};
 use swarm_proto::NodeId;
+use swarm_proto::v1::{Author, Task};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -44,6 +45,15 @@ pub fn services(router: LocalRouter) -> Services {
         Arc::new(Principal::admin("swarmd")),
         BoxCloneSyncService::new(authorized),
     )
+}
+
+#[tonic::async_trait]
+impl TaskAudit for Node {
+    async fn record(&self, user: Author, task: &Task, command: &[String], terminal: bool) {
+        if let Some(audit) = self.audit().await {
+            audit.record(user, task, command, terminal).await;
+        }
+    }
 }
 
 /// Connects to the Docker API of any node in the cluster. Works only on a manager.

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
 use swarm_docker::listen::link::Docker;
 use swarm_network::Dataplane;
+use swarm_network::host::port_probe::PortProbe;
 use swarm_proto::v1::{DiskUse, PortProtocol};
 use swarm_space::Capacity;
 
@@ -31,6 +32,11 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
+    /// Returns the feature level that the node reports, and at which it founds a cluster.
+    fn feature_level(&self) -> u32 {
+        swarm_proto::level::LEVEL
+    }
+
     /// Returns an ID that is new at each boot. Without one, a node is known only by its address.
     fn boot_id(&self) -> Option<String> {
         None
@@ -39,6 +45,14 @@ pub trait Host: Send + Sync + 'static {
     /// Returns whether a program listens on this port.
     fn is_port_taken(&self, _protocol: PortProtocol, _port: u16) -> bool {
         false
+    }
+
+    /// Opens sockets that test a UDP port. Only datagrams with `token` arrive there.
+    ///
+    /// # Errors
+    /// Fails if the host has no raw sockets.
+    fn probe_port(&self, _token: u32) -> io::Result<PortProbe> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Returns whether Docker Engine is installed.
@@ -85,6 +99,10 @@ pub struct SystemHost {
 
 #[async_trait::async_trait]
 impl Host for SystemHost {
+    fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
+
     fn addresses(&self) -> io::Result<Vec<LocalAddress>> {
         address::local_addresses()
     }
@@ -117,6 +135,10 @@ impl Host for SystemHost {
             _ => TcpListener::bind(any).map(drop),
         };
         bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    }
+
+    fn probe_port(&self, token: u32) -> io::Result<PortProbe> {
+        PortProbe::open(token)
     }
 
     fn has_docker(&self) -> bool {

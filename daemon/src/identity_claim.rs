@@ -250,7 +250,7 @@ impl IdentityClaim {
                 let trusted = trust::verify_epoch(&self.identity, &addr, response.epoch).await;
                 trusted.ok().map(|()| Verdict::HeldBy(response.held_by))
             }
-            // The manager is too old to tell, or the node was removed, which its session handles.
+            // The node was removed, which its session handles.
             Err(status) => (status.code() == Code::PermissionDenied).then_some(Verdict::Free),
         }
     }

@@ -28,6 +28,7 @@ pub mod metrics;
 pub mod node;
 mod pinned;
 mod port_forward;
+mod port_test;
 pub mod query_context;
 mod quorum_recovery;
 mod raft_dir;

@@ -216,6 +216,7 @@ impl NodeLocal for LocalService {
         &self,
         request: Request<Streaming<ExecRequest>>,
     ) -> Result<Response<Self::ExecStream>, Status> {
+        let user = principal_of(&request).author.clone();
         let mut requests = request.into_inner();
         let Some(exec_request::Message::Start(start)) =
             requests.message().await?.and_then(|first| first.message)
@@ -225,7 +226,7 @@ impl NodeLocal for LocalService {
             ));
         };
         let task = start.task.clone();
-        let session = self.node.exec(&task, exec_config(start)?).await?;
+        let session = self.node.exec(user, &task, exec_config(start)?).await?;
         let (sender, responses) = mpsc::channel(EXEC_QUEUE);
         // Forward input and output concurrently: either may block indefinitely.
         tokio::spawn(async move {

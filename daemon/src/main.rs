@@ -11,12 +11,13 @@ use swarm_daemon::config::{Args, File};
 use swarm_daemon::log_filter;
 use swarm_daemon::startup::{current_binary, serve};
 use swarm_daemon::upgrade::builds::Builds;
+use swarm_daemon::upgrade::level;
 use swarm_daemon::upgrade::process::{Handover, ProcessRole};
 use swarm_daemon::upgrade::service::prepare_downgrade;
 use swarm_sys::allocator;
 use tracing_subscriber::EnvFilter;
 
-/// Log filter used when `RUST_LOG` is unset or invalid.
+/// Log filter used when `RUST_LOG` is unset.
 const DEFAULT_LOG_FILTER: &str = "info";
 /// How long the exit waits for blocking calls. One on an unresponsive volume may never return.
 const EXIT_WAIT: Duration = Duration::from_secs(10);
@@ -38,9 +39,20 @@ fn main() -> ExitCode {
     }
     let args = Args::parse();
     if args.feature_level {
-        println!("{}", swarm_proto::level::LEVEL);
+        print!("{}", level::line());
         return ExitCode::SUCCESS;
     }
+    let filter = match configured_filter() {
+        Ok(filter) => filter,
+        // A mistake in the settings must not keep a host from stopping its containers.
+        Err(_) if args.down || args.shutdown => None,
+        Err(error) => {
+            eprintln!(
+                "swarmd: RUST_LOG is invalid: {error}; set it to a filter such as \"info\", or unset it"
+            );
+            return ExitCode::FAILURE;
+        }
+    };
     if args.check_config {
         return match File::check(&args.config) {
             Ok(_) if !args.config.exists() => {
@@ -60,7 +72,7 @@ fn main() -> ExitCode {
             }
         };
     }
-    start_log(&args);
+    start_log(&args, filter);
     #[cfg(feature = "bug-injection")]
     if let Ok(bug) = std::env::var(swarm_proto::bug_injection::VARIABLE)
         && let Err(reason) = swarm_proto::bug_injection::enable_by_name(&bug)
@@ -95,11 +107,8 @@ fn configure_static_nss() {
     }
 }
 
-fn start_log(args: &Args) {
-    let filter = std::env::var(EnvFilter::DEFAULT_ENV)
-        .ok()
-        .and_then(|filter| EnvFilter::builder().parse(log_filter::expand(&filter)).ok())
-        .unwrap_or_else(|| EnvFilter::new(log_filter::expand(DEFAULT_LOG_FILTER)));
+fn start_log(args: &Args, filter: Option<EnvFilter>) {
+    let filter = filter.unwrap_or_else(|| EnvFilter::new(log_filter::expand(DEFAULT_LOG_FILTER)));
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         // Do not report failed log writes: that uses `eprintln!`, which panics if stderr is full or
@@ -142,7 +151,7 @@ fn run(args: Args) -> Result<()> {
     let result = runtime.block_on(async {
         match process.role.clone() {
             ProcessRole::Supervisor(trial) => {
-                prepare_downgrade(&process, &trial, &args.run_dir).await;
+                prepare_downgrade(&process, &trial).await;
                 process.supervise(trial).await
             }
             ProcessRole::Node | ProcessRole::Candidate(_) => serve(args, file, process).await,
@@ -155,4 +164,15 @@ fn run(args: Args) -> Result<()> {
 /// Runs the helper, such as the DNS server, that this process was started for, if any.
 fn reexecuted() -> Option<ExitCode> {
     swarm_runtime::reexec().or_else(swarm_network::reexec)
+}
+
+/// Parses `RUST_LOG`, if it is set.
+fn configured_filter() -> Result<Option<EnvFilter>> {
+    let Some(filter) = std::env::var_os(EnvFilter::DEFAULT_ENV) else {
+        return Ok(None);
+    };
+    let filter = filter.to_str().context("it is not UTF-8")?;
+    Ok(Some(
+        EnvFilter::builder().parse(log_filter::expand(filter))?,
+    ))
 }

@@ -36,7 +36,7 @@ use crate::quorum_recovery::{self, InventoryStore};
 use crate::raft_dir::{RaftDir, Reason};
 use crate::router::ManagerSlot;
 use crate::timing::{DRAIN_TIMEOUT, LEAVE_GROUP_TIMEOUT};
-use crate::{autolock, docker_events};
+use crate::{autolock, docker_events, port_test};
 
 /// Accept backlog for priority connections (Raft and liveness traffic).
 const URGENT_CONNECTIONS: usize = 64;
@@ -227,6 +227,11 @@ impl RunningManager {
                 manager.control().clone(),
                 Arc::clone(raft.store()),
             ))
+            .add_service(port_test::service(
+                Arc::clone(&context.env.host),
+                Arc::clone(raft.store()),
+                context.identity.node_id().clone(),
+            ))
             .add_service(quorum_recovery::service(&raft, context.inventories()));
         let routes = crate::reflection::with_reflection(routes, health.clone());
         let (urgent, urgent_connections) = mpsc::channel(URGENT_CONNECTIONS);
@@ -340,8 +345,7 @@ impl RunningManager {
         self.raft.expelled()
     }
 
-    /// Returns the cluster's feature level (protocol version), which is the lowest among its
-    /// managers.
+    /// Returns the cluster's feature level.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.raft.store().state().feature_level()
@@ -448,6 +452,7 @@ fn spawn_background(
         control: manager.control().clone(),
         relay: manager.relay().clone(),
         own: context.identity.node_id(),
+        directory_file: context.env.data_dir.join("backup-directory"),
     };
     background.spawn(swarm_backup_schedule::run(backups, backup_reports));
     let nodes = Arc::new(manager.relay().clone());

@@ -21,7 +21,7 @@ use futures::StreamExt as _;
 use swarm_agent::agent::{Agent, AgentConfig};
 use swarm_agent::description::{DescriptionConfig, HostDescription};
 use swarm_identity::{Granted, Identity, keep_renewed};
-use swarm_manager::dispatcher::PUBLIC_ADDR_LABEL;
+use swarm_manager::reachability::PUBLIC_ADDR_LABEL;
 use swarm_proto::v1::NodeDescription;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;

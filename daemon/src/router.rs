@@ -10,11 +10,11 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use swarm_docker::EventLog;
 use tokio::sync::{RwLock, RwLockWriteGuard};
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
 use tonic::service::Routes;
+use tonic::{Code, Status};
 
 /// Error for manager requests on a node that is not in a swarm.
 pub const NOT_IN_A_SWARM: &str = "This node is not a swarm manager. Use \"swarm init\" or \"swarm join\" to connect this node to swarm and try again.";
@@ -119,7 +119,7 @@ impl Service<Request<Body>> for LocalRouter {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
-        let mut routes = if self.own_prefixes.iter().any(|p| path.starts_with(p)) {
+        let routes = if self.own_prefixes.iter().any(|p| path.starts_with(p)) {
             self.own.clone()
         } else if let Some(routes) = self.manager.routes.load_full() {
             (*routes).clone()
@@ -128,14 +128,30 @@ impl Service<Request<Body>> for LocalRouter {
             return Box::pin(async move {
                 drop(tokio::time::timeout(PROMOTION_WAIT, slot.promotion.read()).await);
                 match slot.routes.load_full() {
-                    Some(routes) => Service::call(&mut Routes::clone(&routes), request).await,
+                    Some(routes) => dispatch(Routes::clone(&routes), request).await,
                     None => Ok(Status::unavailable(slot.unavailable_reason()).into_http()),
                 }
             });
         };
-        // `Routes` is always ready, so `poll_ready` can be skipped.
-        Box::pin(async move { Service::call(&mut routes, request).await })
+        Box::pin(dispatch(routes, request))
     }
+}
+
+/// Calls the requested method. Explains the error for an unknown one, to which tonic gives no message.
+async fn dispatch(mut routes: Routes, request: Request<Body>) -> Result<Response<Body>, !> {
+    let uri = request.uri().clone();
+    // `Routes` is always ready, so `poll_ready` can be skipped.
+    let response = Service::call(&mut routes, request).await?;
+    let status = Status::from_header_map(response.headers());
+    if status.is_some_and(|it| it.code() == Code::Unimplemented && it.message().is_empty()) {
+        let message = format!(
+            "method {} is unknown to this swarmd ({}), so the command and the daemon are different releases: upgrade the older one",
+            uri.path(),
+            env!("CARGO_PKG_VERSION")
+        );
+        return Ok(Status::unimplemented(message).into_http());
+    }
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -152,6 +168,23 @@ mod tests {
         slot.open(Routes::default());
         drop(held);
         let status = Status::from_header_map(response.await.unwrap().unwrap().headers());
-        assert_eq!(status.unwrap().code(), tonic::Code::Unimplemented);
+        assert_eq!(status.unwrap().code(), Code::Unimplemented);
+    }
+
+    #[tokio::test]
+    async fn an_unknown_method_is_explained() {
+        let (_, health) = tonic_health::server::health_reporter();
+        let slot = ManagerSlot::default();
+        slot.open(Routes::default());
+        let mut router = LocalRouter::new(Routes::new(health), &["/grpc.health.v1.Health/"], slot);
+        for path in ["/grpc.health.v1.Health/Gone", "/swarm.v1.Gone/Method"] {
+            let request = Request::post(path).body(Body::empty()).unwrap();
+            let response = router.call(request).await.unwrap();
+            let status = Status::from_header_map(response.headers()).unwrap();
+            assert_eq!(status.code(), Code::Unimplemented);
+            let message = status.message();
+            assert!(message.contains(path), "{message}");
+            assert!(message.ends_with("upgrade the older one"), "{message}");
+        }
     }
 }

@@ -3,13 +3,11 @@
 mod components;
 mod configure;
 mod data_watch;
+mod directories;
 mod listeners;
 pub(crate) mod servers;
 mod shutdown;
 mod systemd;
-
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt as _;
 
 use anyhow::{Context as _, Result};
 use swarm_docker::listen::link;
@@ -35,7 +33,7 @@ use crate::upgrade::process::{Handover, ProcessRole, reap_inherited};
 /// Fails if the node cannot start, or after a fatal error.
 pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     tokio::spawn(reap_inherited());
-    create_directories(&args)?;
+    directories::create(&args)?;
     if args.shutdown {
         return shutdown::run(&args, &file).await;
     }
@@ -44,6 +42,7 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
         docker_link(&args).apply(link::Mode::Off);
         return shutdown::without_daemon(&args, &file).await;
     }
+    directories::restrict(&args)?;
     let data_watch = DataWatch::new(&args.data_dir);
     let listeners = Listeners::bind(&args.run_dir, &file).await?;
     swarm_space::spare::set_aside(&args.data_dir).context("cannot set disk space aside")?;
@@ -126,16 +125,6 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
     process.role = ProcessRole::Supervisor(trial);
     process.unlock_key = node.keys().unlock_key().as_ref().map(UnlockKey::text);
     Err(process.exec())
-}
-
-fn create_directories(args: &Args) -> Result<()> {
-    for dir in [&args.data_dir, &args.run_dir] {
-        // Create with mode 0700 to exclude other users. An existing directory keeps its mode, since
-        // it may contain unrelated files.
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        made.with_context(|| format!("cannot create directory {}", dir.display()))?;
-    }
-    Ok(())
 }
 
 /// Replaces this process after a mount over the data directory. Skips the graceful shutdown, which

@@ -6,5 +6,6 @@
 //! otherwise ([`process`]). The parent's PID never changes, so systemd sees no restart.
 
 pub mod builds;
+pub mod level;
 pub mod process;
 pub mod service;

@@ -1,10 +1,10 @@
 //! The state that request handlers share: gRPC clients, the engine, and connections to nodes.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use swarm_docker_http::{Services, on_behalf_of};
-use swarm_engine::Containers;
+use swarm_engine::{ContainerView, Containers};
 use swarm_identity::Principal;
 use swarm_node_client::Nodes;
 use swarm_proto::defaults::MESSAGE_MAX;
@@ -14,7 +14,8 @@ use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::recovery_client::RecoveryClient;
 use swarm_proto::v1::volume_control_client::VolumeControlClient;
 use swarm_proto::v1::{
-    Cluster, GetClusterRequest, GetNetworkRequest, InfoRequest, InfoResponse, NetworkDetail, Task,
+    Author, Cluster, GetClusterRequest, GetNetworkRequest, InfoRequest, InfoResponse,
+    NetworkDetail, Task,
 };
 
 use crate::cache::ResponseCache;
@@ -22,6 +23,14 @@ use crate::ended_task_cache::EndedTaskCache;
 use crate::event_log::EventLog;
 use crate::failed_lookups::FailedLookups;
 use crate::response::ApiError;
+
+/// The record of users' access to this node's tasks.
+#[tonic::async_trait]
+pub trait TaskAudit: Send + Sync + 'static {
+    /// Records that `user` starts `command` in a task, or attaches to its main process if there is
+    /// no command.
+    async fn record(&self, user: Author, task: &Task, command: &[String], terminal: bool);
+}
 
 /// The state shared by all request handlers.
 #[derive(Clone)]
@@ -33,6 +42,7 @@ pub struct Api {
     info: EngineInfo,
     events: Arc<EventLog>,
     nodes: Option<Arc<dyn Nodes>>,
+    audit: Option<Weak<dyn TaskAudit>>,
     placing: Arc<tokio::sync::Mutex<()>>,
     cache: Arc<ResponseCache>,
     ended_tasks: Arc<EndedTaskCache>,
@@ -44,6 +54,8 @@ pub struct Api {
 pub struct EngineInfo {
     /// swarmd's version.
     pub version: String,
+    /// The node's hostname.
+    pub hostname: String,
     /// The directory that holds images and containers.
     pub data_dir: PathBuf,
     /// The URLs of Docker Hub's mirrors.
@@ -67,6 +79,7 @@ impl Api {
             info,
             events: Arc::default(),
             nodes: None,
+            audit: None,
             placing: Arc::default(),
             cache: Arc::default(),
             ended_tasks: Arc::default(),
@@ -84,6 +97,29 @@ impl Api {
     pub fn with_nodes(self, nodes: Arc<dyn Nodes>) -> Self {
         let nodes = Some(nodes);
         Self { nodes, ..self }
+    }
+
+    /// Records users' access to tasks in `audit`.
+    #[must_use]
+    pub fn with_audit(self, audit: Weak<impl TaskAudit>) -> Self {
+        let audit = Some(audit as Weak<dyn TaskAudit>);
+        Self { audit, ..self }
+    }
+
+    /// Returns the user that this copy acts as.
+    pub(crate) fn user(&self) -> Option<&Author> {
+        self.principal.as_ref().map(|principal| &principal.author)
+    }
+
+    /// Records the user's access to a container, if it is a task's.
+    pub(crate) async fn record_access(&self, view: &ContainerView, command: &[String], tty: bool) {
+        let audit = self.audit.as_ref().and_then(Weak::upgrade);
+        if let (Some(audit), Some(task)) = (audit, &view.task) {
+            // A manager below `Gate::Audit` does not name the user.
+            let user = self.user().cloned();
+            let user = user.unwrap_or_else(|| Principal::admin("a manager").author);
+            audit.record(user, task, command, tty).await;
+        }
     }
 
     /// Serves the cluster events that this node's manager publishes to `events`.

@@ -16,6 +16,7 @@ pub mod failed_lookups;
 pub mod filters;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
+mod hidden;
 pub mod hijack;
 mod json_error;
 pub mod listen;
@@ -31,6 +32,6 @@ mod system;
 pub mod version;
 mod websocket;
 
-pub use crate::api::{Api, EngineInfo};
+pub use crate::api::{Api, EngineInfo, TaskAudit};
 pub use crate::event_log::EventLog;
 pub use crate::server::{Client, serve, serve_cluster};

@@ -20,6 +20,8 @@ pub struct Route {
     handler: Handler,
     /// Whether responses depend only on the managers' state and may be cached.
     pub(crate) is_cached: bool,
+    /// Whether responses may have secret values that the gRPC services have not filtered.
+    pub(crate) has_values: bool,
     /// The required permission. By default, read-only HTTP methods need a user who may read the
     /// whole cluster, and all other methods need the admin role.
     pub(crate) need: Permission,
@@ -41,6 +43,7 @@ where
         pattern: parts(pattern),
         handler: Box::new(move |req| Box::pin(handler(req))),
         is_cached: false,
+        has_values: false,
     }
 }
 
@@ -70,6 +73,16 @@ impl Route {
     pub fn cached(self) -> Self {
         Self {
             is_cached: true,
+            ..self
+        }
+    }
+
+    /// Hides the values of variables and options in the responses from all users but admins, who
+    /// alone may change containers and volumes.
+    #[must_use]
+    pub fn with_values(self) -> Self {
+        Self {
+            has_values: true,
             ..self
         }
     }

@@ -15,7 +15,7 @@ pub fn of_node() -> Vec<Route> {
     let routes = vec![
         get("/info", system::info).authorized_by_grpc(),
         get("/events", events::stream),
-        get("/system/df", disk_usage::disk_usage),
+        get("/system/df", disk_usage::disk_usage).with_values(),
         get("/networks", networks::list).authorized_by_grpc(),
         get("/networks/", networks::list).authorized_by_grpc(),
         post("/networks/create", networks::create::create).authorized_by_grpc(),
@@ -28,7 +28,7 @@ pub fn of_node() -> Vec<Route> {
         get("/containers/json", containers::list),
         post("/containers/create", containers::create),
         post("/containers/prune", containers::prune),
-        get("/containers/{id*}/json", containers::inspect),
+        get("/containers/{id*}/json", containers::inspect).with_values(),
         post("/containers/{id*}/start", containers::start),
         post("/containers/{id*}/stop", containers::stop),
         post("/containers/{id*}/restart", containers::restart),
@@ -68,12 +68,14 @@ pub fn of_node() -> Vec<Route> {
         post("/images/{name*}/push", images::push),
         delete("/images/{name*}", images::remove),
         // This node's volumes
-        get("/volumes", volumes::list),
+        get("/volumes", volumes::list).with_values(),
         post("/volumes/create", volumes::create),
         post("/volumes/prune", volumes::prune),
-        get("/volumes/{name}", volumes::inspect),
+        get("/volumes/{name}", volumes::inspect).with_values(),
         delete("/volumes/{name}", volumes::remove),
         post("/volumes/{name}/revive", volumes::revive).for_admins(),
+        get("/prunable-volumes", volumes::list_prunable),
+        post("/prunable-volumes/prune", volumes::prune_confirmed),
         get("/volume-owners", volume_owners::list),
         post("/volumes/{name}/owners", volume_owners::assign),
     ];
@@ -100,6 +102,11 @@ fn of_other_nodes() -> Vec<Route> {
         delete("/swarm/nodes/{node}/volumes/{name}", forward_to_node),
         post("/swarm/nodes/{node}/volumes/{name}/revive", forward_to_node),
         post("/swarm/nodes/{node}/volumes/{name}/owners", forward_to_node),
+        get("/swarm/nodes/{node}/prunable-volumes", forward_to_node),
+        post(
+            "/swarm/nodes/{node}/prunable-volumes/prune",
+            forward_to_node,
+        ),
         get("/swarm/nodes/{node}/volume-owners", forward_to_node),
     ]
 }
@@ -108,7 +115,7 @@ fn of_other_nodes() -> Vec<Route> {
 /// its counterpart in [`of_cluster`].
 fn of_tasks() -> Vec<Route> {
     vec![
-        get("/swarm/containers/{task}/json", forward_task),
+        get("/swarm/containers/{task}/json", forward_task).with_values(),
         get("/swarm/containers/{task}/stats", forward_task),
         get("/swarm/containers/{task}/top", forward_task).for_admins(),
         get("/swarm/containers/{task}/archive", forward_task).for_admins(),
@@ -129,7 +136,7 @@ pub fn of_cluster() -> Vec<Route> {
     let routes = vec![
         get("/info", cluster::system::info),
         get("/events", cluster::events::stream),
-        get("/system/df", cluster::system::disk_usage),
+        get("/system/df", cluster::system::disk_usage).with_values(),
         get("/networks", cluster::networks::list),
         get("/networks/", cluster::networks::list),
         post("/networks/create", cluster::networks::create),
@@ -142,7 +149,7 @@ pub fn of_cluster() -> Vec<Route> {
         get("/containers/json", cluster::containers::list),
         post("/containers/create", cluster::create::create),
         post("/containers/prune", cluster::containers::prune),
-        get("/containers/{id*}/json", cluster::containers::inspect),
+        get("/containers/{id*}/json", cluster::containers::inspect).with_values(),
         post("/containers/{id*}/rename", cluster::containers::rename),
         delete("/containers/{id*}", cluster::containers::remove),
         post("/containers/{id*}/start", forward_container),
@@ -180,10 +187,10 @@ pub fn of_cluster() -> Vec<Route> {
         post("/images/{name*}/tag", cluster::images::tag),
         post("/images/{name*}/push", cluster::images::push),
         delete("/images/{name*}", cluster::images::remove),
-        get("/volumes", cluster::volumes::list),
+        get("/volumes", cluster::volumes::list).with_values(),
         post("/volumes/create", cluster::volumes::create),
         post("/volumes/prune", cluster::volumes::prune),
-        get("/volumes/{name*}", cluster::volumes::inspect),
+        get("/volumes/{name*}", cluster::volumes::inspect).with_values(),
         delete("/volumes/{name*}", cluster::volumes::remove),
     ];
     common().chain(routes).chain(of_tasks()).collect()
@@ -276,6 +283,8 @@ mod tests {
             (Method::DELETE, "volumes/v"),
             (Method::POST, "volumes/v/revive"),
             (Method::POST, "volumes/v/owners"),
+            (Method::GET, "prunable-volumes"),
+            (Method::POST, "prunable-volumes/prune"),
             (Method::GET, "volume-owners"),
         ] {
             let need = |path: &str| find(&routes, &method, path).unwrap().0.need;

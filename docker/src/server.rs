@@ -17,11 +17,13 @@ use percent_encoding::percent_decode_str;
 use swarm_https::with_escaped_targets;
 use swarm_identity::Principal;
 use swarm_identity::principal::Permission;
-use swarm_proto::v1::Cause;
+use swarm_node_client::user_header;
+use swarm_proto::v1::{Cause, PersonRole, Rights};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::api::Api;
+use crate::hidden;
 use crate::hijack::Io;
 use crate::request::{ApiRequest, Query, RequestBody};
 use crate::response::{ApiError, ApiResponse, ApiResult};
@@ -200,7 +202,14 @@ async fn dispatch(
     };
     let api = match &principal {
         Some(principal) => Arc::new(authorize(&api, principal, route, request.method(), path)?),
-        None => api,
+        None => match user_header::get(request.headers()) {
+            // The manager has authorized the request.
+            Some(author) => {
+                let rights = Rights::default();
+                Arc::new(api.for_principal(&Arc::new(Principal { author, rights }), true))
+            }
+            None => api,
+        },
     };
     let asks_upgrade = request
         .headers()
@@ -224,17 +233,20 @@ async fn dispatch(
         body: RequestBody::new(body),
         upgrade,
     };
-    if route.is_cached && principal.is_none_or(|principal| principal.has(Permission::ReadAll)) {
-        call_cached(route, req).await
+    let rights = principal.map_or_else(Rights::default, |principal| principal.rights.clone());
+    if route.is_cached && !rights.are_limited() {
+        call_cached(route, req, rights.role()).await
+    } else if route.has_values && !rights.include(PersonRole::Admin) {
+        hidden::without_values(route.call(req).await?).await
     } else {
         route.call(req).await
     }
 }
 
-/// Calls a route through the response cache.
-async fn call_cached(route: &Route, req: ApiRequest) -> ApiResult {
+/// Calls a route through the response cache. The role decides which values a response has.
+async fn call_cached(route: &Route, req: ApiRequest, role: PersonRole) -> ApiResult {
     let api = Arc::clone(&req.api);
-    let key = format!("{} {}?{}", req.version, req.path, req.query.text());
+    let key = format!("{role:?} {} {}?{}", req.version, req.path, req.query.text());
     let handler = || route.call(req);
     api.cache().respond(api.control(), key, handler).await
 }

@@ -24,7 +24,7 @@ pub fn of(state: &State, node_id: &str, wants_certificates: bool) -> Assets {
         })
     });
     Assets {
-        certificates: Some(if wants_certificates {
+        certificates: Some(if wants_certificates && may_serve_routes(state, node_id) {
             HostCertificates {
                 trusted_proxies: trusted_proxies(state).cloned(),
                 users: users(state),
@@ -36,6 +36,13 @@ pub fn of(state: &State, node_id: &str, wants_certificates: bool) -> Assets {
         images: images.collect(),
         upcoming: upcoming::of_node(state, node_id),
     }
+}
+
+/// Whether the node would enforce the routes' access rules. One that is too old may not know them.
+#[must_use]
+pub fn may_serve_routes(state: &State, node_id: &str) -> bool {
+    let is_too_old = state.node(node_id).is_some_and(|node| node.is_too_old());
+    !is_too_old || !served::all(state).iter().any(|it| it.has_access_rules())
 }
 
 /// Returns the load balancers in front of the routes.

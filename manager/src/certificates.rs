@@ -11,7 +11,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use swarm_identity::host_certificate::{self, Leaf};
 use swarm_pem::normalized;
 use swarm_proto::backoff::Backoff;
-use swarm_proto::level::SITES;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{
     AcmeConfig, Certificate, HostCertificate, HostCertificates, IssuedCertificate, ObjectKind,
@@ -93,21 +92,17 @@ pub fn expiry(certificate: &IssuedCertificate) -> Duration {
     since_epoch(&certificate.not_after.unwrap_or_default())
 }
 
-/// Returns the chain and the key that the nodes serve for a host name. `is_kept` says whether the
-/// managers have level [`SITES`].
+/// Returns the chain and the key that the nodes serve for a host name.
 ///
-/// At that level a secret is served through its copy in the record, which [`reconciler`] replaces only
+/// A secret is served through its copy in the record, which [`reconciler`] replaces only
 /// with a usable certificate. Each source also stands in while the other has none. Without a
 /// secret, the copy lasts until it expires, or until the ACME certificate is not due for renewal.
 #[must_use]
-pub fn served_pem(state: &State, name: &str, host: &Host<'_>, is_kept: bool) -> Option<Vec<u8>> {
+pub fn served_pem(state: &State, name: &str, host: &Host<'_>) -> Option<Vec<u8>> {
     let record = state.certificate_of(name);
     let issued = record.and_then(|it| it.issued.as_ref());
     let supplied = record.and_then(|it| it.supplied.as_ref());
-    let kept = supplied
-        .or(issued)
-        .filter(|_| is_kept || host.secret.is_none());
-    match kept {
+    match supplied.or(issued) {
         Some(kept) => Some([&kept.chain_pem[..], &kept.key_pem].join(&b'\n')),
         None => secret_data(state, host.secret?).map(|pem| normalized(pem).as_bytes().to_vec()),
     }
@@ -122,11 +117,11 @@ pub(crate) fn loses_issuer(current: &[u8], new: &Leaf, now: Duration) -> bool {
 
 /// Returns the certificates of all routes, and what the nodes need to answer the open challenges.
 pub(crate) fn served(state: &State) -> HostCertificates {
-    let (hosts, is_kept) = (hosts(state), state.allows(SITES).is_ok());
+    let hosts = hosts(state);
     let certificates = hosts.iter().filter_map(|(name, host)| {
         Some(HostCertificate {
             host: (*name).to_owned(),
-            pem: served_pem(state, name, host, is_kept)?.into(),
+            pem: served_pem(state, name, host)?.into(),
         })
     });
     let orders = state.certificates().filter_map(|it| it.order.as_ref());
@@ -135,7 +130,7 @@ pub(crate) fn served(state: &State) -> HostCertificates {
     HostCertificates {
         certificates: certificates.collect(),
         thumbprint: account.map(|it| it.thumbprint.clone()).unwrap_or_default(),
-        challenges: is_kept.then_some(OpenChallenges { tokens }),
+        challenges: Some(OpenChallenges { tokens }),
         ..HostCertificates::default()
     }
 }

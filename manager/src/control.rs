@@ -7,6 +7,7 @@
 //! tasks: a watch is driven by its connection. Access to methods is checked before this module, by
 //! the connection's certificate; access to objects is checked in [`rights`].
 
+mod access;
 mod agent_api;
 mod assess;
 mod assets;
@@ -50,6 +51,7 @@ mod transfers;
 mod unconfirmed;
 mod usage;
 pub mod validate;
+mod viewer;
 mod volume;
 mod volume_moves;
 mod watch;
@@ -60,6 +62,7 @@ pub(crate) mod testing;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use prost::Message;
 use swarm_disk::Threads;
 use swarm_identity::{Principal, principal_of};
@@ -67,7 +70,7 @@ use swarm_proto::NodeId;
 use swarm_proto::v1::attachments_server::AttachmentsServer;
 use swarm_proto::v1::control_server::ControlServer;
 use swarm_proto::v1::tasks_server::TasksServer;
-use swarm_proto::v1::{Author, Meta, Rights, StoreAction, Transaction, Version};
+use swarm_proto::v1::{Author, Meta, Rights, StoreAction, TaskAccess, Transaction, Version};
 use swarm_store::{Consensus, State};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -77,8 +80,10 @@ pub(crate) use self::node_volumes::NodeVolumes;
 pub use self::stack::advice::{Revertible, service_rollback};
 use self::transfers::Transfers;
 use self::unconfirmed::UnconfirmedRead;
+pub use self::viewer::Viewer;
 pub use self::watch::shown;
 use crate::clock::Clock;
+use crate::dispatcher::Relay;
 use crate::timing::APPLY_MAX;
 
 /// How long a request that accepts stale data waits for a leader before it is answered from the
@@ -97,6 +102,9 @@ pub fn stale_read_after(consensus: &dyn Consensus) -> Duration {
 /// Maximum number of concurrent watches on one manager.
 const WATCHES_MAX: usize = 1024;
 
+/// Makes a round trip to a node's agent, and returns whether the agent responded.
+type Probe = Arc<dyn Fn(NodeId) -> BoxFuture<'static, bool> + Send + Sync>;
+
 /// The Control API of one manager.
 #[derive(Clone)]
 pub struct Control {
@@ -108,6 +116,7 @@ pub struct Control {
     watches: Arc<Semaphore>,
     user_watches: swarm_identity::admission::Quota,
     transfers: Arc<Transfers>,
+    probe: Probe,
     /// The calling user; `None` for an agent.
     principal: Option<Arc<Principal>>,
     /// Whether reads omit objects outside the user's access scope.
@@ -137,11 +146,21 @@ impl Control {
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
             user_watches: watch::user_quota(),
             transfers: Arc::new(Transfers::new(threads)),
+            probe: Arc::new(|_| Box::pin(async { false })),
             principal: None,
             hides: false,
             term: 0,
             unconfirmed: None,
         }
+    }
+
+    /// Lets the API find out through `relay` whether a node is alive. Without it, none responds.
+    pub(crate) fn probing_through(self, relay: Relay) -> Self {
+        let probe: Probe = Arc::new(move |node_id| {
+            let relay = relay.clone();
+            Box::pin(async move { relay.connect(&node_id).await.is_ok() })
+        });
+        Self { probe, ..self }
     }
 
     /// Binds the API to a leader loop, whose writes must not outlive its term.
@@ -251,6 +270,11 @@ impl Control {
         principal.map_or_else(Rights::default, |principal| principal.rights.clone())
     }
 
+    /// Returns the caller as the recipient of objects with secret values.
+    fn viewer(&self) -> Viewer {
+        Viewer::new(self.consensus.store().state(), self.rights())
+    }
+
     fn check_rights(&self, state: &State, actions: &[StoreAction]) -> Result<(), Status> {
         let mut principal = self.principal.iter();
         if self.unconfirmed_read().is_some() {
@@ -279,6 +303,15 @@ impl Control {
     /// Like [`Self::write`], but the actions must already record which user mounts each volume (the
     /// mount grants).
     async fn commit(&self, actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
+        self.commit_with(actions, None).await
+    }
+
+    /// Like [`Self::commit`], and adds the user's `access` to a task to the audit.
+    async fn commit_with(
+        &self,
+        actions: Vec<StoreAction>,
+        access: Option<TaskAccess>,
+    ) -> Result<Arc<State>, Status> {
         let here = self.consensus.store().state();
         if here.is_gathering() {
             return Err(Status::failed_precondition(crate::ca::GATHERING));
@@ -287,6 +320,7 @@ impl Control {
         full_disk::check(&actions)?;
         let transaction = Transaction {
             author: self.author(&here),
+            access,
             term: self.term,
             ..Transaction::new(actions, self.node_id.as_str(), (self.clock)())
         };

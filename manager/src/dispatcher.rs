@@ -18,8 +18,7 @@ mod withdrawal;
 use std::sync::Arc;
 
 pub use assignments::{
-    Advance, CommonChanges, Delta, Journal, Missed, NodeAssignments, PUBLIC_ADDR_LABEL, Tables,
-    messages,
+    Advance, CommonChanges, Delta, Journal, Missed, NodeAssignments, Tables, messages,
 };
 pub use liveness::{Connect, LeaderContact, Liveness, Tracker, Verdict, heartbeat_period};
 pub use machines::Machines;

@@ -430,6 +430,7 @@ pub mod seeds {
         };
         let gone = RemoveServiceRequest {
             r#ref: "web".into(),
+            version: 0,
         };
         let all = vec![
             one(0, &made),

@@ -95,30 +95,27 @@ impl LoopContext {
     /// # Errors
     /// Fails if [`Consensus::propose`] does.
     pub async fn propose(&self, actions: Vec<StoreAction>) -> Result<u64, ProposeError> {
-        self.consensus
-            .propose(Transaction {
-                actions,
-                proposed_at: Some(timestamp(self.now())),
-                proposer: self.node_id.as_str().to_owned(),
-                term: if Bug::LoopsGoOn.enabled() {
-                    0
-                } else {
-                    self.term
-                },
-                ..Transaction::default()
-            })
-            .await
+        self.consensus.propose(self.transaction(actions)).await
+    }
+
+    /// Returns a transaction of this term.
+    pub(crate) fn transaction(&self, actions: Vec<StoreAction>) -> Transaction {
+        Transaction {
+            actions,
+            proposed_at: Some(timestamp(self.now())),
+            proposer: self.node_id.as_str().to_owned(),
+            term: if Bug::LoopsGoOn.enabled() {
+                0
+            } else {
+                self.term
+            },
+            ..Transaction::default()
+        }
     }
 
     /// Commits groups of actions, packing as many as fit into each transaction. A group is split
     /// only if it is too large for one transaction, and a rejected group does not block the others.
-    pub async fn propose_groups(&self, mut groups: Vec<ActionGroup>) -> Proposed {
-        // Older managers require the spec in every task update. Add it before packing the actions
-        // into transactions, because it increases their size.
-        let store = self.consensus.store();
-        store
-            .state()
-            .complete_task_updates(groups.iter_mut().flatten());
+    pub async fn propose_groups(&self, groups: Vec<ActionGroup>) -> Proposed {
         let mut outcome = Proposed::default();
         let mut batches = futures::stream::iter(pack(groups))
             .map(|batch| self.propose_batch(batch))
@@ -142,7 +139,7 @@ impl LoopContext {
                 }
                 // This should not happen: a group of actions has at most one large spec, and the
                 // largest valid spec fits into a transaction.
-                Err(error @ (ProposeError::TooLarge { .. } | ProposeError::TooNew(_))) => {
+                Err(error @ ProposeError::TooLarge { .. }) => {
                     tracing::error!(%error, "cannot commit a control loop's changes");
                     outcome.refused.append(&mut batch);
                     break;

@@ -20,8 +20,10 @@ pub mod fuzzing;
 mod htpasswd;
 pub mod images;
 pub mod leader;
+mod migrations;
 mod moves;
 pub mod orchestrator;
+pub mod reachability;
 mod restores;
 mod routing;
 pub mod scheduler;
@@ -146,7 +148,8 @@ impl Manager {
             connect,
             reach,
         );
-        let node_volumes = NodeVolumes::through(control.clone(), dispatcher.relay().clone());
+        let control = control.probing_through(dispatcher.relay().clone());
+        let node_volumes = NodeVolumes::new(control.clone());
         let mut watches = JoinSet::new();
         watches.spawn(node_volumes.watch_loop());
         let asset_changes = AssetChanges::default();
@@ -261,6 +264,7 @@ impl Manager {
 #[must_use]
 pub fn deciding_loops() -> Vec<LeaderLoop> {
     vec![
+        LeaderLoop::new("migrations", migrations::run),
         LeaderLoop::new("orchestrator", orchestrator::run::run),
         LeaderLoop::new("scheduler", scheduler::run::run),
         LeaderLoop::new("moves", moves::run::run),

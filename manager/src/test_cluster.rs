@@ -46,11 +46,12 @@ impl DerefMut for TestCluster {
 impl TestCluster {
     /// Creates a cluster with `nodes` READY nodes "n0", "n1" ….
     pub(crate) fn new(nodes: usize) -> Self {
+        let first = testing::transaction([testing::create(testing::cluster("c"))]);
+        let state = State::default().apply(1, &first).expect(NO_CONFLICT).state;
         let mut world = Self {
-            dry_run: DryRun::new(State::default(), Duration::from_secs(1_000_000)),
+            dry_run: DryRun::new(state, Duration::from_secs(1_000_000)),
             rejects_tasks: false,
         };
-        world.write([testing::create(testing::cluster("c"))]);
         for at in 0..nodes {
             world.write([testing::create(testing::node(&format!("n{at}"), ""))]);
         }

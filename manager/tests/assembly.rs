@@ -181,6 +181,7 @@ async fn a_service_that_is_created_gets_a_task_on_a_node_and_loses_it_with_its_r
         .client
         .remove_service(RemoveServiceRequest {
             r#ref: "web".to_owned(),
+            version: 0,
         })
         .await
         .expect("the removal is accepted");

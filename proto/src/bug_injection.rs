@@ -172,23 +172,23 @@ bugs! {
         "a standby is whole at every moment";
     AsideLosesOrigin, "aside-loses-origin",
         "a copy that is renamed stops being a copy of its volume",
-        "release 0.5.0",
+        "this project",
         "a slot gets the newest data that survives";
     CopyClaimsNothing, "copy-claims-nothing",
         "a copy whose volume has no record does not hold its slot",
-        "release 0.5.0",
+        "this project",
         "a slot gets the newest data that survives";
     NewerCopyIgnored, "newer-copy-ignored",
         "a restore uses a backup although a newer standby exists",
-        "release 0.5.0",
+        "this project",
         "a slot gets the newest data that survives";
     PremiseCheckedOnce, "premise-checked-once",
         "a restore hands the slot over after the lost node has returned",
-        "release 0.5.0",
+        "this project",
         "a slot gets the newest data that survives";
     RoundErasesRollback, "round-erases-rollback",
         "a failed round hides that the volume's disk was rolled back",
-        "release 0.5.0",
+        "this project",
         "no round replaces a standby with older data";
 }
 

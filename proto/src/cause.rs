@@ -1,9 +1,8 @@
 //! Typed causes of failures. Code that branches on a failure reads its [`Cause`], never its message.
 //!
 //! A cause is set where the failure arises, and travels in a task's `Reason` or in the header
-//! [`HEADER`]. The functions here also type what arrives without one, from an older release.
+//! [`HEADER`].
 
-mod legacy;
 mod start;
 
 pub use self::start::of_start_error;
@@ -14,27 +13,21 @@ pub const HEADER: &str = "swarm-cause";
 
 /// Returns the cause of an error response, given the value of its [`HEADER`].
 #[must_use]
-pub fn of_response(header: Option<impl AsRef<[u8]>>, message: &str) -> Cause {
-    match header {
-        Some(name) => {
-            Cause::from_str_name(&String::from_utf8_lossy(name.as_ref())).unwrap_or_default()
-        }
-        None => legacy::diagnose(message).cause(),
-    }
+pub fn of_response(header: Option<impl AsRef<[u8]>>) -> Cause {
+    let named = |name: &[u8]| Cause::from_str_name(&String::from_utf8_lossy(name));
+    header.and_then(|it| named(it.as_ref())).unwrap_or_default()
 }
 
 /// Returns the cause of a gRPC error.
 #[must_use]
 pub fn of_status(status: &tonic::Status) -> Cause {
-    of_response(status.metadata().get(HEADER), status.message())
+    of_response(status.metadata().get(HEADER))
 }
 
 /// Whether a node's request has failed because the peer's release lacks the method.
 #[must_use]
 pub fn is_unknown_method(status: &tonic::Status) -> bool {
-    status.code() == tonic::Code::Unimplemented
-        || of_status(status) == Cause::UnknownEndpoint
-        || legacy::is_unknown_method(status)
+    status.code() == tonic::Code::Unimplemented || of_status(status) == Cause::UnknownEndpoint
 }
 
 impl Diagnosis {
@@ -79,7 +72,7 @@ impl Task {
     pub fn diagnosis(&self) -> Diagnosis {
         let of = |status: &TaskStatus| {
             let typed = status.reason.as_ref().and_then(|it| it.diagnosis.clone());
-            typed.unwrap_or_else(|| legacy::diagnose(&status.err))
+            typed.unwrap_or_else(|| of_start_error(&status.err).into())
         };
         self.status.as_ref().map(of).unwrap_or_default()
     }
@@ -89,10 +82,7 @@ impl UpdateStatus {
     /// Returns the ID of the task whose failure has paused the update or begun its rollback.
     #[must_use]
     pub fn failed_task(&self) -> Option<&str> {
-        match self.failed_task_id.as_str() {
-            "" => legacy::failed_task(&self.message),
-            id => Some(id),
-        }
+        Some(self.failed_task_id.as_str()).filter(|id| !id.is_empty())
     }
 }
 

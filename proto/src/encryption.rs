@@ -1,24 +1,8 @@
 //! Decides which networks are encrypted, from their options and the cluster's setting.
 
-use std::net::IpAddr;
-
-use crate::network::Driver;
+use crate::defaults::DATA_PATH_PORT;
+use crate::network::{Driver, tunnel_port};
 use crate::v1::{Cluster, EncryptionStage, Network, NetworkSpec};
-
-/// Whether packets to this address may cross the internet. Documentation ranges count as public.
-#[must_use]
-pub fn is_public(addr: IpAddr) -> bool {
-    let addr = addr.to_canonical();
-    let is_private = match addr {
-        IpAddr::V4(addr) => {
-            addr.is_private()
-                || addr.is_link_local()
-                || matches!(addr.octets(), [100, 64..=127, ..])
-        }
-        IpAddr::V6(addr) => addr.is_unique_local() || addr.is_unicast_link_local(),
-    };
-    !(is_private || addr.is_loopback() || addr.is_unspecified())
-}
 
 impl EncryptionStage {
     /// Returns the stage that sends on this stage's standby path; `None` if it has no such path.
@@ -33,7 +17,7 @@ impl EncryptionStage {
 }
 
 impl Cluster {
-    /// The setting; `None` if neither a user nor the nodes' addresses have decided it.
+    /// The setting; `None` in an upgraded cluster, until the leader turns it on.
     #[must_use]
     pub fn encrypt_overlays(&self) -> Option<bool> {
         self.spec.as_ref()?.encrypt_overlays
@@ -51,6 +35,19 @@ impl Cluster {
         match self.encrypt_overlays() {
             Some(true) => EncryptionStage::On,
             _ => EncryptionStage::Off,
+        }
+    }
+
+    /// The UDP port of the path that the setting asks for.
+    #[must_use]
+    pub fn overlay_port(&self) -> u16 {
+        let plain = u16::try_from(self.data_path_port)
+            .ok()
+            .filter(|port| *port > 0)
+            .unwrap_or(DATA_PATH_PORT);
+        match self.encryption_goal() {
+            EncryptionStage::On => tunnel_port(plain),
+            _ => plain,
         }
     }
 
@@ -112,26 +109,5 @@ impl Network {
     #[must_use]
     pub fn has_standby_path(&self) -> bool {
         self.encryption_stage().flipped().is_some()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn private_shared_and_unique_local_addresses_are_not_public() {
-        for addr in [
-            "10.0.0.1",
-            "100.127.0.1",
-            "fd00::1",
-            "::ffff:192.168.0.1",
-            "::1",
-        ] {
-            assert!(!is_public(addr.parse().unwrap()), "{addr}");
-        }
-        for addr in ["198.51.100.1", "100.128.0.1", "172.32.0.1", "2001:db8::1"] {
-            assert!(is_public(addr.parse().unwrap()), "{addr}");
-        }
     }
 }

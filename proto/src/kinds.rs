@@ -11,29 +11,28 @@ use crate::v1::{
 
 /// Calls the macro `$make` with every kind of object, in dependency order.
 ///
-/// Each entry has the message, the ID type, the singular and plural names, and the feature level
-/// (`level.rs`) that introduced the kind. A new kind needs a line here, its messages in
-/// `objects.proto` and `store.proto`, and a file in each component that handles it.
+/// Each entry has the message, the ID type, and the singular and plural names. A new kind needs a
+/// line here, its messages in `objects.proto` and `store.proto`, and a file in each component that handles it.
 #[macro_export]
 macro_rules! kinds {
     ($make:ident) => {
         $make! {
-            Cluster(ClusterId) cluster clusters since 1,
-            Node(NodeId) node nodes since 1,
-            Network(NetworkId) network networks since 1,
-            Secret(SecretId) secret secrets since 4,
-            Config(ConfigId) config configs since 4,
-            Service(ServiceId) service services since 1,
-            Task(TaskId) task tasks since 1,
-            ClusterContainer(ClusterContainerId) container containers since 3,
-            StackRevision(StackRevisionId) revision revisions since 5,
-            StagedPart(StagedPartId) part parts since 5,
-            ClusterVolume(VolumeId) volume volumes since 9,
-            VolumeMove(VolumeMoveId) volume_move volume_moves since 9,
-            Certificate(CertificateId) certificate certificates since 12,
-            ClusterImage(ClusterImageId) image images since 12,
-            DataCopy(DataCopyId) copy copies since 15,
-            VolumeRestore(VolumeRestoreId) volume_restore volume_restores since 15,
+            Cluster(ClusterId) cluster clusters,
+            Node(NodeId) node nodes,
+            Network(NetworkId) network networks,
+            Secret(SecretId) secret secrets,
+            Config(ConfigId) config configs,
+            Service(ServiceId) service services,
+            Task(TaskId) task tasks,
+            ClusterContainer(ClusterContainerId) container containers,
+            StackRevision(StackRevisionId) revision revisions,
+            StagedPart(StagedPartId) part parts,
+            ClusterVolume(VolumeId) volume volumes,
+            VolumeMove(VolumeMoveId) volume_move volume_moves,
+            Certificate(CertificateId) certificate certificates,
+            ClusterImage(ClusterImageId) image images,
+            DataCopy(DataCopyId) copy copies,
+            VolumeRestore(VolumeRestoreId) volume_restore volume_restores,
         }
     };
 }
@@ -44,7 +43,7 @@ fn version(meta: Option<&Meta>) -> u64 {
 }
 
 macro_rules! objects {
-    ($($Kind:ident($Id:ident) $one:ident $many:ident since $level:literal,)*) => {
+    ($($Kind:ident($Id:ident) $one:ident $many:ident,)*) => {
         /// All kinds, in dependency order.
         pub const KINDS: &[ObjectKind] = &[$(ObjectKind::$Kind),*];
 
@@ -115,13 +114,6 @@ macro_rules! objects {
                 }
             }
 
-            /// The feature level that introduced the kind.
-            pub(crate) fn since(self) -> u32 {
-                match self {
-                    $(Self::$Kind => $level,)*
-                    Self::Unspecified => 1,
-                }
-            }
         }
     };
 }
@@ -238,7 +230,7 @@ mod tests {
     use super::*;
 
     macro_rules! one_of_each {
-        ($($Kind:ident($Id:ident) $one:ident $many:ident since $level:literal,)*) => {
+        ($($Kind:ident($Id:ident) $one:ident $many:ident,)*) => {
             [$(Object::from($Kind { id: "x".into(), ..$Kind::default() })),*]
         };
     }

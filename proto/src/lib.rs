@@ -5,11 +5,13 @@
 
 mod accessors;
 pub mod actions;
+pub mod address;
 pub mod architecture;
 pub mod backoff;
 pub mod blocker;
 pub mod bug_injection;
 pub mod cause;
+pub mod confirmation;
 pub mod credential_helper;
 pub mod defaults;
 pub mod encryption;
@@ -51,8 +53,8 @@ pub use id::{
 };
 pub use kinds::KINDS;
 pub use spec::{
-    capability, cron, difference, docker_paths, extra_host, host, keyword, log_driver, mount,
-    one_off, policy, port_check, ports, privileges, rehearsal, replace, routes, secret_env,
+    capability, cron, difference, docker_paths, extra_host, hidden, host, keyword, log_driver,
+    mount, one_off, policy, port_check, ports, privileges, rehearsal, replace, routes, secret_env,
     settings, signal, task_restart, template, validate,
 };
 pub use storage::{

@@ -1,6 +1,6 @@
 //! Interpretation of network specs and endpoint table rows, shared by managers and agents.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::{IpNet, Ipv6Net};
 use sha2::{Digest as _, Sha256};
@@ -73,6 +73,13 @@ pub fn tunnel_port(data_path_port: u16) -> u16 {
     data_path_port.saturating_add(1)
 }
 
+/// Parses a WireGuard endpoint: "address:port", or an address, which gets `port`.
+#[must_use]
+pub fn parse_endpoint(text: &str, port: u16) -> Option<SocketAddr> {
+    let with_port = |_| text.parse().map(|addr| SocketAddr::new(addr, port));
+    text.parse().or_else(with_port).ok()
+}
+
 /// An address without its prefix length.
 #[must_use]
 pub fn without_prefix(addr: &str) -> &str {
@@ -119,7 +126,7 @@ impl NetworkSpec {
 
     /// Whether the spec has the option `encrypted`. As in Docker, the option needs no value.
     #[must_use]
-    pub(crate) fn asks_for_encryption(&self) -> bool {
+    pub fn asks_for_encryption(&self) -> bool {
         let value = self.driver_opts.get(option::ENCRYPTED);
         value.is_some_and(|value| !matches!(value.as_str(), "false" | "0"))
     }
@@ -220,7 +227,7 @@ impl EndpointEntry {
 }
 
 impl ServiceEntry {
-    /// Returns the service's routes, including those that older agents do not see.
+    /// Returns the service's routes, also from a manager below [`crate::level::Gate::WholeRouteRows`].
     pub fn all_routes(&self) -> impl Iterator<Item = &crate::v1::Route> {
         self.routes.iter().chain(&self.withheld_routes)
     }

@@ -1,7 +1,7 @@
 //! The one judge of whether services run. Pure.
 //!
 //! The leader derives a deployment's outcome from this, and managers serve it as `AssessServices`.
-//! The CLI uses it for a stack's progress lines, and in place of older managers.
+//! The CLI uses it for a stack's progress lines.
 
 mod assessment;
 mod awaited;

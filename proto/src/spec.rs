@@ -5,6 +5,7 @@ pub mod cron;
 pub mod difference;
 pub mod docker_paths;
 pub mod extra_host;
+pub mod hidden;
 pub mod host;
 pub mod keyword;
 pub mod log_driver;

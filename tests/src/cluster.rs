@@ -41,6 +41,16 @@ impl Cluster {
         })
     }
 
+    /// Like [`Self::up`], with the encryption of all overlays turned off.
+    ///
+    /// # Errors
+    /// Fails if a setup step fails, after removing the partial lab.
+    pub fn unencrypted(hosts: usize, managers: usize) -> Result<Self> {
+        let cluster = Self::up(hosts, managers)?;
+        cluster.swarm("h1", &["cluster", "update", "--encrypt-overlays=false"])?;
+        Ok(cluster)
+    }
+
     /// Takes ownership of an existing lab.
     #[must_use]
     pub fn of(lab: Lab) -> Self {

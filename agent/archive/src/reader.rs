@@ -48,6 +48,7 @@ impl<R: Read> Reader<R> {
         };
         // Opened first, so that `syncfs` also reports an error that another sync has reported.
         let dir = std::fs::File::open(target).map_err(failed)?;
+        swarm_sys::writeback::skip_past_errors(&dir);
         unpack(&mut self.archive, target)?;
         let mut rest = self.archive.into_inner().take(TRAILER_MAX);
         let trailer = io::copy(&mut rest, &mut io::sink()).map_err(RestoreError::Damaged)?;

@@ -160,7 +160,7 @@ fn missing_network_advice(network: &str, container: &Container) -> String {
 fn attach_error(endpoint: &ContainerEndpoint, status: &Status) -> ContainerError {
     let is_permanent = matches!(
         status.code(),
-        Code::InvalidArgument | Code::NotFound | Code::PermissionDenied | Code::Unimplemented
+        Code::InvalidArgument | Code::NotFound | Code::PermissionDenied
     );
     not_attached(&endpoint.network_name, status.message()).temporary_if(!is_permanent)
 }

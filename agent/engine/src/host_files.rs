@@ -32,7 +32,11 @@ pub struct ContainerFiles {
 impl HostFiles {
     /// Reads the files of the host. A missing file counts as empty.
     pub async fn read() -> Self {
-        let read = async |path| tokio::fs::read_to_string(path).await.unwrap_or_default();
+        // A comment in another encoding must not hide the entries.
+        let read = async |path| {
+            let data = tokio::fs::read(path).await.unwrap_or_default();
+            String::from_utf8_lossy(&data).into_owned()
+        };
         let hostname = nix::unistd::gethostname().unwrap_or_default();
         Self {
             hostname: hostname.to_string_lossy().into_owned(),

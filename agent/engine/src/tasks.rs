@@ -2,6 +2,7 @@
 //! emits their events and provides their volumes.
 
 pub mod expanded;
+mod migrations;
 mod retention;
 pub mod spec;
 pub mod view;

@@ -113,6 +113,7 @@ pub(crate) async fn remove(
             Reason::Leaving(container) => drop(users.remove(container)),
             Reason::Pruned(chosen)
                 if !is_prunable(volume)
+                    || volume.created_at != chosen.created_at
                     || (volume.role, volume.generation) != (chosen.role, chosen.generation) =>
             {
                 let text = format!("remove {name}: the volume is needed again");

@@ -25,8 +25,8 @@ pub struct Certificates {
 #[derive(Debug, Default)]
 struct Account {
     thumbprint: String,
-    /// The tokens of its open orders; `None` from a manager of an earlier release.
-    tokens: Option<HashSet<String>>,
+    /// The tokens of its open orders.
+    tokens: HashSet<String>,
 }
 
 /// What to do with a handshake that names no host with a certificate.
@@ -80,10 +80,10 @@ impl Certificates {
             }
         }
         self.keys.store(Arc::new(keys));
-        let challenges = new.challenges.as_ref();
+        let tokens = new.challenges.iter().flat_map(|it| &it.tokens);
         self.account.store(Arc::new(Account {
             thumbprint: new.thumbprint.clone(),
-            tokens: challenges.map(|it| it.tokens.iter().cloned().collect()),
+            tokens: tokens.cloned().collect(),
         }));
         unusable
     }
@@ -94,12 +94,10 @@ impl Certificates {
         keys.contains_key(host) || wildcard_of(host).is_some_and(|it| keys.contains_key(&it))
     }
 
-    /// Returns the key authorization, if the challenge is the cluster's own. Without a list of those,
-    /// that is assumed where `is_ordered` says that the cluster orders the host's certificate.
-    pub fn answer(&self, token: &str, is_ordered: bool) -> Option<String> {
+    /// Returns the key authorization, if the challenge is the cluster's own.
+    pub fn answer(&self, token: &str) -> Option<String> {
         let Account { thumbprint, tokens } = &**self.account.load();
-        let is_own = tokens.as_ref().map_or(is_ordered, |it| it.contains(token));
-        (is_own && !thumbprint.is_empty()).then(|| format!("{token}.{thumbprint}"))
+        (tokens.contains(token) && !thumbprint.is_empty()).then(|| format!("{token}.{thumbprint}"))
     }
 }
 

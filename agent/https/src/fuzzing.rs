@@ -15,7 +15,7 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
-use swarm_proto::v1::{HostCertificates, ProxyRoute, ProxyRoutes, Route};
+use swarm_proto::v1::{HostCertificates, OpenChallenges, ProxyRoute, ProxyRoutes, Route};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
@@ -65,6 +65,9 @@ impl Site {
         });
         proxy.set_certificates(&HostCertificates {
             thumbprint: "print".to_owned(),
+            challenges: Some(OpenChallenges {
+                tokens: vec!["token".to_owned()],
+            }),
             ..HostCertificates::default()
         });
         let received = Received::default();

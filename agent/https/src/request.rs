@@ -157,7 +157,7 @@ fn destination(
     let host = table.host(&entry.host).ok_or(NO_ROUTE)?;
     // A CDN may have redirected the CA to HTTPS.
     let token = challenge_token(path);
-    if let Some(key) = token.and_then(|it| shared.certificates.answer(it, !host.has_secret)) {
+    if let Some(key) = token.and_then(|it| shared.certificates.answer(it)) {
         return Ok(Destination::Own(own_response::text(StatusCode::OK, key)));
     }
     // A task's own ACME client may be about to get the host's first certificate.

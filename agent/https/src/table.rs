@@ -29,8 +29,6 @@ pub struct Host {
     longest: usize,
     /// Those with access rules.
     pub guarded: Prefixes<Arc<Route>>,
-    /// Whether the certificate is from a secret.
-    pub has_secret: bool,
 }
 
 impl Table {
@@ -82,7 +80,6 @@ impl Table {
         let route = Arc::new(route);
         let host = self.hosts.entry(route.spec.host.clone()).or_default();
         host.longest = host.longest.max(route.spec.path.len());
-        host.has_secret |= !route.spec.tls_secret.is_empty();
         if route.spec.has_access_rules() {
             host.guarded.insert(&route.spec.path, Arc::clone(&route));
         }

@@ -14,7 +14,7 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use swarm_proto::v1::{HostCertificate, ProxyRoute, Route};
+use swarm_proto::v1::{HostCertificate, OpenChallenges, ProxyRoute, Route};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -126,6 +126,9 @@ impl Site {
                 pem: pem.into(),
             }],
             thumbprint: "print".to_owned(),
+            challenges: Some(OpenChallenges {
+                tokens: vec!["to-ken".to_owned()],
+            }),
             ..HostCertificates::default()
         };
         assert!(proxy.set_certificates(&certificates).is_empty());
@@ -583,13 +586,15 @@ async fn a_get_keeps_its_chunked_body() {
 }
 
 #[tokio::test]
-async fn a_challenge_reaches_the_service_only_if_it_has_its_own_certificate() {
-    let web = echo("web").await;
-    let challenge = get("/.well-known/acme-challenge/token", "");
-    let site = Site::new(&[("", &[web])]).await;
-    assert!(site.ask(&challenge).await.ends_with("token.print"));
-    site.route(&[("/.well-known", &[web])], &[]);
-    assert!(site.ask(&challenge).await.contains("web GET"));
+async fn a_challenge_over_https_reaches_the_service_unless_it_is_the_clusters() {
+    let site = Site::new(&[("", &[echo("web").await])]).await;
+    let challenge = |token| get(&format!("/.well-known/acme-challenge/{token}"), "");
+    assert!(
+        site.ask(&challenge("to-ken"))
+            .await
+            .ends_with("to-ken.print")
+    );
+    assert!(site.ask(&challenge("theirs")).await.contains("web GET"));
 }
 
 #[tokio::test]

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use crate::digest::parse_digest;
 use crate::document::{Descriptor, Document};
 use crate::error::{ImageError, blocking};
+use crate::exportable::Exportable;
 use crate::progress::ProgressSender;
 use crate::reference::short;
 use crate::registry::{RegistryError, Repository};
-use crate::repack::Exportable;
 use crate::store::{ImageRecord, ImageStore};
 
 /// Why a push has failed.

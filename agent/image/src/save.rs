@@ -15,8 +15,8 @@ use swarm_sys::pack::Packer;
 use crate::archive::{Compression, decompress};
 use crate::digest;
 use crate::document::{Descriptor, NAME_ANNOTATION, OCI_INDEX, TAG_ANNOTATION, layout_path};
+use crate::exportable::Exportable;
 use crate::reference::familiar;
-use crate::repack::Exportable;
 use crate::store::ImageStore;
 
 /// An entry of `manifest.json`.

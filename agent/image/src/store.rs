@@ -152,7 +152,7 @@ impl ImageStore {
         let files = dir.join("fs");
         fs::create_dir_all(&files).map_err(|err| at(&files, err))?;
         set_mode(&files, 0o755)?;
-        let handle = File::open(&dir).map_err(|err| at(&dir, err))?;
+        let handle = sync::open(&dir).map_err(|err| at(&dir, err))?;
         Ok(NewLayer { dir, handle })
     }
 

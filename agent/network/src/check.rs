@@ -106,6 +106,7 @@ impl Checker {
             self.updater.follow_failures(&cancel),
             cancel.run_until_cancelled(self.updater.follow_returns()),
             cancel.run_until_cancelled(self.updater.repeat_prompts()),
+            cancel.run_until_cancelled(self.updater.follow_hung_tasks()),
             self.repeat(&cancel, || async {
                 self.updater.await_handshakes().await?;
                 Ok(PROBE_INTERVAL)

@@ -5,11 +5,16 @@ use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
 
+/// The name of [`DataplaneConfig::key_file`].
+pub const KEY_FILE: &str = "tunnel-key.json";
+
 /// Settings of [`super::kernel::KernelDataplane`].
 #[derive(Clone, Debug)]
 pub struct DataplaneConfig {
     /// Directory for namespace files and the DNS server's socket; not preserved across a reboot.
     pub run_dir: PathBuf,
+    /// The file of the node's WireGuard key, which should be preserved across a reboot.
+    pub key_file: PathBuf,
     /// Candidate subnets for the gateway bridge; the first that overlaps no host route is used.
     /// They are IPv4 subnets, because the host's forwarding settings and port reservations are too.
     pub gateway_pools: Vec<Ipv4Net>,
@@ -38,6 +43,7 @@ impl DataplaneConfig {
         Self {
             https_addr: Some(Ipv6Addr::UNSPECIFIED.into()),
             https_log_dir: run_dir.join("https"),
+            key_file: run_dir.join(KEY_FILE),
             run_dir,
             gateway_pools,
             helper_exe,

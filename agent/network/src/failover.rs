@@ -14,5 +14,5 @@ mod transitions;
 
 pub use self::detector::FailureDetector;
 pub use self::filter::{skip_backends, with_last_resorts, without_fallbacks};
-pub(crate) use self::lost::{Lost, Removed};
+pub(crate) use self::lost::{Lost, Removed, Silent, is_given_up};
 pub use self::transitions::{EndpointStates, Transitions};

@@ -11,6 +11,7 @@ mod node;
 mod overlaps;
 mod plan;
 mod ports;
+mod resets;
 mod rules;
 pub mod sandbox;
 

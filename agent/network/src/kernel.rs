@@ -13,7 +13,7 @@
 //! | 4 | One slot of `Overlays` | no |
 //! | 5 | `Meshes::state`, or the shared `Host` | no |
 //! | 6 | `Gateway::state` | no |
-//! | 7 | `Gateway::ipv6`, `Gateway::replies` or `Ingress::endpoint` | no |
+//! | 7 | `Gateway::ipv6`, `Gateway::replies`, `Ingress::endpoint` or `Ingress::resets` | no |
 //! | 8 | `Proxy::listeners` or `Https::state` | no |
 //!
 //! Take a lock only while holding locks of a lower rank. All other locks, such as those of `Tables`
@@ -73,6 +73,7 @@ pub struct KernelDataplane {
     dns: Arc<DnsClient>,
     meshes: Arc<Meshes>,
     overlays: Arc<Overlays>,
+    ingress: Arc<Ingress>,
     gateway: Arc<Gateway>,
     sandboxes: Arc<Sandboxes>,
     drains: Drains,
@@ -154,11 +155,10 @@ impl KernelDataplane {
 
         let tables = Arc::new(Tables::default());
         let data_path = Arc::new(DataPath::new(host.clone()));
-        let helper = config.helper_exe.clone();
         let meshes = Arc::new(Meshes::open(
             &mesh_dir,
             open_host(&config)?,
-            helper,
+            &config,
             tables.clone(),
         )?);
         let dns = Arc::new(DnsClient::new(&config));
@@ -218,7 +218,7 @@ impl KernelDataplane {
         ));
         let targets = Targets {
             overlays: overlays.clone(),
-            ingress,
+            ingress: ingress.clone(),
             sandboxes: sandboxes.clone(),
             dns: dns.clone(),
         };
@@ -252,6 +252,7 @@ impl KernelDataplane {
                 https.clone(),
             ),
             https,
+            ingress,
             drains: Drains::default(),
             bridge_dns: tokio::sync::Mutex::default(),
             tables,
@@ -366,7 +367,10 @@ impl Dataplane for KernelDataplane {
         // Do both updates in one blocking call, so cancellation cannot leave the firewall rules on
         // the old VXLAN port.
         let overlays = Arc::clone(&self.overlays);
+        let meshes = Arc::clone(&self.meshes);
+        let node = node.clone();
         blocking(&self.gateway, move |gateway| {
+            meshes.assign_keys(&node);
             overlays.follow_underlay()?;
             gateway.set_vxlan_port(port)
         })
@@ -510,13 +514,24 @@ impl Dataplane for KernelDataplane {
         self.set_certificates(HostCertificates::default()).await;
         self.checker.clear();
         self.overlays.encryption.send_replace(None);
-        // Run both steps in one blocking call, so that they finish even if the caller times out.
-        let meshes = Arc::clone(&self.meshes);
+        // Run these steps in one blocking call, so that they finish even if the caller times out.
+        let (meshes, ingress) = (Arc::clone(&self.meshes), Arc::clone(&self.ingress));
         let host = blocking(&self.gateway, move |gateway| {
-            let keys = meshes.remove_relays().and(meshes.reset_keys());
-            gateway.teardown().and(keys)
+            ingress.end_resets();
+            let relays = meshes.remove_relays();
+            gateway.teardown().and(relays)
         });
         sandboxes.and(host.await)
+    }
+
+    async fn forget_tunnel_key(&self) {
+        let reset = blocking(&self.meshes, |meshes| {
+            meshes.reset_keys();
+            Ok(())
+        });
+        if let Err(error) = reset.await {
+            tracing::warn!(%error, "cannot delete the WireGuard key");
+        }
     }
 
     async fn held_networks(&self) -> BTreeMap<NetworkId, Network> {
@@ -555,6 +570,10 @@ impl Dataplane for KernelDataplane {
 
     fn encryption(&self) -> watch::Receiver<Option<EncryptionReport>> {
         self.overlays.encryption.subscribe()
+    }
+
+    fn needs_relay(&self) -> watch::Receiver<bool> {
+        self.meshes.needs_relay()
     }
 
     fn serves_routes(&self) -> bool {

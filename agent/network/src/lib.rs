@@ -182,9 +182,12 @@ pub trait Dataplane: Send + Sync + 'static {
     /// drained, waits for its last responses to be delivered before removing it.
     async fn remove_sandbox(&self, owner: &Owner) -> Result<(), NetworkError>;
 
-    /// Removes all tasks' sandboxes and networks when the node leaves the swarm. Standalone
-    /// containers and their bridges stay.
+    /// Removes all tasks' sandboxes and networks when the node leaves the swarm or shuts down.
+    /// Standalone containers and their bridges stay.
     async fn teardown(&self) -> Result<(), NetworkError>;
+
+    /// Deletes the node's WireGuard key, when the node leaves the swarm or may be a copy.
+    async fn forget_tunnel_key(&self) {}
 
     /// Returns the cluster networks that exist on this node, for `network ls` on a worker.
     async fn held_networks(&self) -> BTreeMap<NetworkId, Network>;
@@ -210,6 +213,11 @@ pub trait Dataplane: Send + Sync + 'static {
     /// Subscribes to the node's progress in a change of the cluster's encryption setting.
     fn encryption(&self) -> watch::Receiver<Option<EncryptionReport>> {
         watch::channel(None).1
+    }
+
+    /// Subscribes to whether the node lacks a direct WireGuard path to one of its peers.
+    fn needs_relay(&self) -> watch::Receiver<bool> {
+        watch::channel(false).1
     }
 
     /// Whether this node serves routes, and so needs their certificates.
@@ -252,14 +260,14 @@ pub trait Dataplane: Send + Sync + 'static {
     }
 }
 
-/// Removes what a release below feature level 13 would leave in place for good: the routes of
-/// detours, and the rules of relays. No data plane may be running in `run_dir`.
+/// Removes the nftables tables of [`swarm_proto::level::Gate::PacketFilters`], before a downgrade.
+/// No data plane may be running on this host.
 ///
 /// # Errors
-/// Fails if the WireGuard namespace cannot be opened or changed.
-pub fn remove_detours(run_dir: &std::path::Path) -> io::Result<()> {
-    let netns = host::netns::Netns::open(&run_dir.join("mesh/encrypted"))?;
-    netns.as_ref().map_or(Ok(()), tunnel::remove_detours)
+/// Fails if nftables cannot be changed.
+pub fn remove_newer_tables() -> io::Result<()> {
+    use host::nft::{Nft, RESETS_TABLE, VXLAN_TABLE};
+    Nft::open()?.remove_tables(&[VXLAN_TABLE, RESETS_TABLE])
 }
 
 /// Runs the DNS helper (`names`), the WireGuard helper (`tunnel`), the IPv6 proxy (`proxy`) or the

@@ -10,6 +10,7 @@
 //! nodes are unreachable, and exchanges the [`failures`] of endpoints with the other nodes. It
 //! also tells a node when the path to it [`returns`].
 
+mod admission;
 mod designated;
 mod failures;
 mod monitor;
@@ -22,19 +23,20 @@ mod signals;
 mod state;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use swarm_proto::NetworkId;
 use swarm_proto::network::{RELAY_TABLE, tunnel_port};
 use swarm_proto::v1::Hop;
+use swarm_proto::{NetworkId, NodeId};
 use tokio::sync::watch;
 
 use self::monitor::Monitors;
 use self::round::Round;
 use self::state::MeshState;
+use crate::config::DataplaneConfig;
 use crate::error::{NetworkError, failed_to};
 use crate::host::Host;
 use crate::host::route::Route;
@@ -56,22 +58,24 @@ pub struct ProbeResults {
 pub struct Meshes {
     state: Mutex<MeshState>,
     monitors: Monitors,
+    /// The last result of [`MeshState::needs_relay`].
+    needs_relay: watch::Sender<bool>,
     tables: Arc<Tables>,
 }
 
 impl Meshes {
     /// Opens the probe and WireGuard namespaces in `dir`, which must be accessible only to root.
-    /// `exe` is the executable of the WireGuard helper.
     pub fn open(
         dir: &Path,
         host: Host,
-        exe: PathBuf,
+        config: &DataplaneConfig,
         tables: Arc<Tables>,
     ) -> Result<Self, NetworkError> {
         let monitors = Monitors::new(&tables);
-        let state = MeshState::open(dir, host, exe, &monitors)
+        let state = MeshState::open(dir, host, config, &monitors)
             .map_err(failed_to(format!("open {}", dir.display())))?;
         Ok(Self {
+            needs_relay: watch::Sender::new(state.has_detour_device()),
             state: Mutex::new(state),
             monitors,
             tables,
@@ -112,14 +116,26 @@ impl Meshes {
         self.state.lock().tunnel.keys.announced()
     }
 
-    /// Replaces the node's WireGuard keys, when the node leaves the swarm.
-    pub fn reset_keys(&self) -> Result<(), NetworkError> {
-        self.state
-            .lock()
-            .tunnel
-            .keys
-            .forget()
-            .map_err(failed_to("generate a new WireGuard key"))
+    /// Subscribes to whether this node lacks a direct WireGuard path to one of its peers.
+    pub fn needs_relay(&self) -> watch::Receiver<bool> {
+        self.needs_relay.subscribe()
+    }
+
+    /// Restores the rules that accept VXLAN only from members. Returns true if another program had
+    /// changed them.
+    pub fn repair_admission(&self) -> Result<bool, NetworkError> {
+        let repaired = self.state.lock().repair_admission();
+        repaired.map_err(failed_to("restrict VXLAN to the cluster's nodes"))
+    }
+
+    /// Replaces the node's WireGuard keys, and deletes the stored ones.
+    pub fn reset_keys(&self) {
+        self.state.lock().tunnel.keys.forget();
+    }
+
+    /// Stores the WireGuard keys as those of `node`. Replaces them if another node owns them.
+    pub fn assign_keys(&self, node: &NodeId) {
+        self.state.lock().tunnel.keys.assign(node);
     }
 
     /// Registers a network's peers. Then calls `create_devices` with an rtnetlink socket in the
@@ -131,6 +147,9 @@ impl Meshes {
         create_devices: impl FnOnce(&Route) -> T,
     ) -> Result<T, NetworkError> {
         let mut state = self.state.lock();
+        state
+            .admit(view, underlay)
+            .map_err(failed_to("restrict VXLAN to the cluster's nodes"))?;
         let outside = state.join(view, underlay).map_err(failed_to(format!(
             "set up WireGuard on UDP port {}",
             tunnel_port(underlay.port)
@@ -149,6 +168,7 @@ impl Meshes {
     ) -> io::Result<()> {
         let mut state = self.state.lock();
         let adopted = state.adopted.get(standby.network.id.as_str()).cloned();
+        state.admit(standby, underlay)?;
         let created = state.join(standby, underlay).and_then(create_devices);
         // The peers on the sending path are not registered yet, and must not be removed meanwhile.
         state.adopted.extend(adopted);
@@ -166,6 +186,17 @@ impl Meshes {
         self.state.lock().unreached_on_standby(view)
     }
 
+    /// Like [`Self::unreached_on_standby`], for the designated relays. Returns none if one of them
+    /// has answered.
+    pub fn unreached_relays(&self) -> Vec<(String, bool)> {
+        self.state.lock().unreached_relays()
+    }
+
+    /// Returns the error of the last attempt to set up the WireGuard tunnel.
+    pub fn tunnel_error(&self) -> Option<String> {
+        self.state.lock().tunnel_error()
+    }
+
     /// Stores the relay table, and syncs the WireGuard device with it.
     pub fn set_relays(&self, table: NetworkView, underlay: Option<Underlay>) {
         self.tables.insert(Arc::new(table));
@@ -175,7 +206,9 @@ impl Meshes {
     /// Forgets the relay table.
     pub fn remove_relays(&self) -> Result<(), NetworkError> {
         self.tables.remove(&RELAY_TABLE.into());
-        let removed = self.state.lock().remove_relays();
+        let mut state = self.state.lock();
+        let removed = state.remove_relays();
+        self.report_handshakes(&state);
         removed.map_err(failed_to("remove the WireGuard namespace"))
     }
 
@@ -186,7 +219,10 @@ impl Meshes {
 
     /// Unregisters a network that was removed from this node.
     pub fn leave(&self, network: &NetworkId) -> io::Result<()> {
-        self.state.lock().leave(network)
+        let mut state = self.state.lock();
+        let left = state.leave(network);
+        self.report_handshakes(&state);
+        left
     }
 
     /// Records that `network` existed before `swarmd` restarted. No peer node is removed until
@@ -216,9 +252,10 @@ impl Meshes {
         let mut state = self.state.lock();
         // Ignore errors here: the probe results report them.
         let synced = underlay.is_some_and(|underlay| {
-            let table = self.tables.assigned(&RELAY_TABLE.into());
-            let followed = table.map_or(Ok(()), |table| state.set_relays(&table, underlay));
-            state.sync_tunnel(underlay).and(followed).is_ok()
+            if let Some(table) = self.tables.assigned(&RELAY_TABLE.into()) {
+                state.set_relays(&table, underlay);
+            }
+            state.sync_tunnel(underlay).is_ok()
         });
         self.report_handshakes(&state);
         synced && state.awaits_handshake()
@@ -244,5 +281,10 @@ impl Meshes {
     fn report_handshakes(&self, state: &MeshState) {
         self.tables
             .set_without_handshake(state.without_handshake(), state.encrypted_networks());
+        if let Some(needs_relay) = state.needs_relay()
+            && needs_relay != *self.needs_relay.borrow()
+        {
+            self.needs_relay.send_replace(needs_relay);
+        }
     }
 }

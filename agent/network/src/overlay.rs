@@ -20,7 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use swarm_proto::NetworkId;
-use swarm_proto::v1::EncryptionReport;
+use swarm_proto::network::RELAY_TABLE;
+use swarm_proto::v1::{EncryptionReport, EncryptionStage};
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
 
@@ -148,6 +149,11 @@ impl Overlays {
         self.underlay_pending
             .store(result.is_err(), Ordering::Relaxed);
         result.map(|()| None)
+    }
+
+    /// See [`Meshes::repair_admission`].
+    pub fn repair_admission(&self) -> Result<bool, NetworkError> {
+        self.meshes.repair_admission()
     }
 
     /// Compares each overlay's kernel state with its endpoints and repairs differences. Calls
@@ -309,8 +315,12 @@ impl Overlays {
     pub fn report_encryption(&self) {
         let mut views = self.tables.all();
         views.retain(|view| view.network.follows_cluster_encryption());
-        let applied = views.first().and_then(|view| view.network.encryption);
+        let relays = self.tables.assigned(&RELAY_TABLE.into());
+        let first = views.first().or(relays.as_ref());
+        let applied = first.and_then(|view| view.network.encryption);
+        let tests_relays = applied.is_some_and(|it| it.stage() == EncryptionStage::Accepting);
         if applied.is_none_or(|applied| applied.step == 0)
+            || (tests_relays && relays.is_some_and(|it| it.network.encryption != applied))
             || views.iter().any(|view| view.network.encryption != applied)
         {
             return;
@@ -329,11 +339,15 @@ impl Overlays {
             }
         }
         let switching = views.iter().filter(|view| view.network.has_standby_path());
+        let mut unreached = Vec::new();
+        if tests_relays {
+            unreached = self.meshes.unreached_relays();
+            errors.extend(self.meshes.tunnel_error());
+        }
+        unreached.extend(switching.flat_map(|view| self.meshes.unreached_on_standby(view)));
         let report = Some(EncryptionReport {
             applied,
-            unreached: switching
-                .flat_map(|view| self.meshes.unreached_on_standby(view))
-                .collect(),
+            unreached: unreached.into_iter().collect(),
             error: errors.into_iter().min().unwrap_or_default(),
         });
         if *self.encryption.borrow() != report {

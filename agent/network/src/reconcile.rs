@@ -8,6 +8,7 @@
 //! | The process has restarted | [`Adopter`] |
 
 mod adopt;
+mod hung;
 mod repair;
 mod update;
 

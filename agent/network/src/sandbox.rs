@@ -20,7 +20,7 @@ mod snapshot;
 
 use std::fs::File;
 use std::net::IpAddr;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -317,6 +317,17 @@ impl Sandboxes {
                 tracing::debug!(%owner, %error, "cannot check the container's connections");
             }
         }
+    }
+
+    /// Returns the namespaces of the sandboxes on a network.
+    pub fn namespaces_on(&self, network: &NetworkId) -> Vec<OwnedFd> {
+        let mut namespaces = Vec::new();
+        self.for_each(|live| {
+            if live.plan.networks().any(|id| id == network) {
+                namespaces.extend(live.netns.fd().try_clone_to_owned());
+            }
+        });
+        namespaces
     }
 
     /// Syncs the ports that each task opens to ingress traffic.

@@ -14,7 +14,8 @@ use tokio::sync::{Notify, watch};
 
 use crate::error::NetworkError;
 use crate::failover::{
-    EndpointStates, Lost, Removed, Transitions, skip_backends, with_last_resorts, without_fallbacks,
+    EndpointStates, Lost, Removed, Silent, Transitions, is_given_up, skip_backends,
+    with_last_resorts, without_fallbacks,
 };
 use crate::model::NetworkView;
 
@@ -28,6 +29,8 @@ struct Failures {
     without_handshake: BTreeSet<String>,
     /// The nodes that are unreachable over plain VXLAN, and over WireGuard.
     unreachable: [BTreeSet<NodeId>; 2],
+    /// The tasks that were given up, and hang on a reachable node.
+    hung: BTreeSet<TaskId>,
     /// The endpoints on this node that have stopped serving.
     local: EndpointStates,
     /// The endpoints that other nodes have announced as failed.
@@ -41,6 +44,13 @@ impl Failures {
         match table.network.kind() {
             Driver::Overlay => &self.unreachable[usize::from(table.is_encrypted())],
             _ => &NONE,
+        }
+    }
+
+    fn silent_for(&self, table: &NetworkView) -> Silent<'_> {
+        Silent {
+            nodes: self.unreachable_for(table),
+            tasks: &self.hung,
         }
     }
 
@@ -71,6 +81,14 @@ fn is_ready(table: &NetworkView, id: &TaskId) -> bool {
     table.endpoints.get(id).is_some_and(|row| row.ready)
 }
 
+/// An address of a task that was given up on a down node, but may still serve its connections.
+#[derive(Debug)]
+pub struct Suspect {
+    pub task: TaskId,
+    pub network: NetworkId,
+    pub addr: IpAddr,
+}
+
 /// Reachability and path MTU of other nodes, as they affect this node's networks.
 #[derive(Debug, Default)]
 struct Reachability {
@@ -93,6 +111,8 @@ pub struct Tables {
     reach: Mutex<Reachability>,
     /// Notified when a network is added to `Reachability::rerouted`.
     reroute: Notify,
+    /// Notified when the tables or the unreachable nodes have changed.
+    may_have_suspects: Notify,
     /// The failed endpoints on this node that a table still lists as ready.
     to_announce: watch::Sender<EndpointStates>,
 }
@@ -105,9 +125,10 @@ impl Tables {
         if let Some(old) = &old {
             let failures = Arc::clone(&reach.failures);
             let removed = reach.removed.entry(id).or_default();
-            removed.update(old, &view, failures.unreachable_for(old));
+            removed.update(old, &view, failures.silent_for(old));
         }
         drop(reach);
+        self.may_have_suspects.notify_one();
         self.review_failures();
         old
     }
@@ -177,10 +198,42 @@ impl Tables {
         for table in networks.into_iter().filter_map(|id| self.assigned(id)) {
             let removed = self.reach.lock().removed.get(&*table.network.id).cloned();
             let failures = self.failures();
-            let unreachable = failures.unreachable_for(&table);
-            lost.add(&table, &removed.unwrap_or_default(), unreachable);
+            let silent = failures.silent_for(&table);
+            lost.add(&table, &removed.unwrap_or_default(), silent);
         }
         lost
+    }
+
+    /// Waits until there are suspects, and returns them.
+    pub async fn suspects(&self) -> Vec<Suspect> {
+        loop {
+            let (failures, mut suspects) = (self.failures(), Vec::new());
+            for table in self.all() {
+                let silent = failures.silent_for(&table);
+                let rows = table.endpoints.iter();
+                for (task, row) in rows.filter(|(_, row)| is_given_up(row) && !silent.contains(row))
+                {
+                    suspects.extend(row.addrs().map(|addr| Suspect {
+                        task: task.clone(),
+                        network: NetworkId::from(&table.network.id),
+                        addr,
+                    }));
+                }
+            }
+            if !suspects.is_empty() {
+                return suspects;
+            }
+            self.may_have_suspects.notified().await;
+        }
+    }
+
+    /// Records that a suspect hangs. That holds for as long as its node is down.
+    pub fn add_hung(&self, task: TaskId) {
+        let mut reach = self.reach.lock();
+        self.reroute_where(&mut reach, |table| table.endpoints.contains_key(&task));
+        Arc::make_mut(&mut reach.failures).hung.insert(task);
+        drop(reach);
+        self.review_failures();
     }
 
     /// Whether no node is known to be unreachable.
@@ -254,6 +307,7 @@ impl Tables {
         let known = &mut Arc::make_mut(&mut reach.failures).unreachable[usize::from(encrypted)];
         let changed = &*known ^ &nodes;
         *known = nodes;
+        self.may_have_suspects.notify_one();
         self.reroute_where(&mut reach, |table| {
             let mut backends = table
                 .endpoints
@@ -319,7 +373,7 @@ impl Tables {
         self.to_announce.subscribe()
     }
 
-    /// Forgets the remote failures that no table lists, and updates the local ones to announce.
+    /// Forgets the remote failures that no longer apply, and updates the local ones to announce.
     fn review_failures(&self) {
         let mut reach = self.reach.lock();
         let views = self.views.lock();
@@ -328,6 +382,15 @@ impl Tables {
             Arc::make_mut(&mut reach.failures)
                 .remote
                 .retain(|id, _| is_listed(id));
+        }
+        let is_still_given_up = |id: &TaskId| {
+            let mut rows = views.values().filter_map(|table| table.endpoints.get(id));
+            rows.any(|row| is_given_up(row))
+        };
+        if !reach.failures.hung.iter().all(is_still_given_up) {
+            Arc::make_mut(&mut reach.failures)
+                .hung
+                .retain(is_still_given_up);
         }
         let ready: EndpointStates = reach
             .failures

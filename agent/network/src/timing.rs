@@ -89,6 +89,11 @@ pub(crate) const RETURN_DELAYS: [Duration; 8] = [
     Duration::from_secs(32),
     Duration::from_secs(64),
 ];
+/// How long a replaced task on a down node must stay silent before its connections are reset. A
+/// busy task thus has as long for its response as the default grace period of a stop would give it.
+pub(crate) const HUNG_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between two tests of whether such tasks hang.
+pub(crate) const HUNG_CHECK_PAUSE: Duration = Duration::from_secs(3);
 /// Minimum pause between two checks of the connections. TCP answers one prompt in 500 ms.
 pub(crate) const CONNECTION_CHECK_PAUSE: Duration = Duration::from_millis(600);
 /// Connect timeout of `swarm net check`. Allows for one SYN retransmission, after a second. Two
@@ -114,8 +119,6 @@ pub(crate) const TUNNEL_KEEPALIVE: Duration = Duration::from_secs(25);
 /// Interval at which the userspace WireGuard helper checks its timers. The shortest of them, the
 /// handshake retransmission, is 5 s.
 pub(crate) const TUNNEL_TIMER_INTERVAL: Duration = Duration::from_secs(1);
-/// Lifetime of a node's WireGuard key, as for Docker's keys. Session keys rotate every two minutes.
-pub(crate) const TUNNEL_KEY_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// Timeout for a response from the userspace WireGuard helper, after which it is replaced.
 pub(crate) const TUNNEL_HELPER_TIMEOUT: Duration = Duration::from_secs(3);
 

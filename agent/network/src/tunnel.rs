@@ -50,8 +50,7 @@ pub(super) struct Contact<'a> {
     pub endpoints: &'a [SocketAddr],
     /// Whether the node shares an encrypted network with this one.
     pub is_member: bool,
-    /// Whether the node may relay or be relayed to. False without a relay table, as during the
-    /// trial of an upgrade from a release that would not remove a detour.
+    /// Whether the node may relay or be relayed to. False without a relay table.
     pub can_relay: bool,
     /// Whether the node is unreachable now, and whether it has been for several seconds.
     pub is_unreachable: bool,
@@ -72,17 +71,17 @@ pub(super) struct Tunnel {
 }
 
 impl Tunnel {
-    /// Loads the keys from `dir`, which only root may access. `exe` is the helper's executable.
-    pub fn open(dir: &Path, exe: PathBuf) -> io::Result<Self> {
-        Ok(Self {
-            keys: Keys::open(dir.join("keys"))?,
+    /// Loads the keys. `dir`, which only root may access, is for the sockets of the helper `exe`.
+    pub fn open(dir: &Path, key_file: PathBuf, exe: PathBuf) -> Self {
+        Self {
+            keys: Keys::open(key_file, dir.join("keys")),
             dialer: Dialer::default(),
             detours: Detours::default(),
             relay: Relay::default(),
             outsiders: None,
             direct: Interface::new(LINK, exe.clone(), dir.join("tunnel.sock")),
             detour: Interface::new(DETOUR_LINK, exe, dir.join("detour.sock")),
-        })
+        }
     }
 
     /// Forgets the state of a namespace that is being removed.
@@ -233,12 +232,6 @@ impl Tunnel {
         }
         Ok(outbox)
     }
-}
-
-/// Removes the detour device with its routes, and the rules of detours and relays.
-pub(super) fn remove_detours(netns: &Netns) -> io::Result<()> {
-    let removed = netns.route.remove_link(DETOUR_LINK);
-    rules::clear(netns).and(removed)
 }
 
 /// Returns the peers that have a route through the interface with index `link`.

@@ -52,6 +52,8 @@ pub struct FakeRuntimeState {
     pub interrupted: BTreeSet<String>,
     /// Images whose pull fails with "no such image".
     pub missing_images: BTreeSet<String>,
+    /// The password without which an image is missing, by image.
+    pub private_images: BTreeMap<String, String>,
     /// If set, every pull fails with this reason.
     pub pull_error: Option<String>,
     /// If set, containers ignore SIGTERM and `stop` hangs forever.
@@ -167,12 +169,14 @@ impl Runtime for FakeRuntime {
     async fn pull_with(
         &self,
         image: &str,
-        _auth: Option<&RegistryAuth>,
+        auth: Option<&RegistryAuth>,
         _rules: PullRules,
     ) -> Result<String, RuntimeError> {
         self.begin(format!("pull {image}")).await;
         let image = image.to_owned();
-        if self.look(|state| state.missing_images.contains(&image)) {
+        let password = self.look(|state| state.private_images.get(&image).cloned());
+        let is_denied = password.is_some_and(|it| auth.is_none_or(|auth| auth.password != it));
+        if is_denied || self.look(|state| state.missing_images.contains(&image)) {
             return Err(RuntimeError::NoSuchImage { image });
         }
         if let Some(reason) = self.look(|state| state.pull_error.clone()) {

@@ -48,6 +48,7 @@ use super::logs::retained::{EndedContainer, LogRetention, RetainedLogs};
 use super::logs::send::Senders;
 use super::shim::program::Shims;
 use super::shim::record::{self, names, read_exit};
+use super::shim::unmount::lock_as_agent;
 use super::spec::cdi;
 use super::spec::host::HostFacts;
 use super::spec::seccomp::Compiled;
@@ -159,6 +160,8 @@ pub struct OciRuntime {
     senders: Senders,
     holds: Holds,
     kept_files: KeptFiles,
+    /// See [`lock_as_agent`].
+    _agent_lock: fs::File,
 }
 
 impl OciRuntime {
@@ -216,6 +219,7 @@ impl OciRuntime {
         }
         let shims = Shims::open(&config.shim_exe);
         Ok(Self {
+            _agent_lock: lock_as_agent(&config.run).map_err(|err| failed(&config.run, &err))?,
             images,
             shims: shims.map_err(|err| failed(&config.shim_exe, &err))?,
             config,

@@ -35,6 +35,10 @@ pub(crate) const SIGNAL_READY_POLL_MAX: Duration = Duration::from_millis(100);
 pub(crate) const STARTUP_CPU_TIME: Duration = Duration::from_secs(1);
 /// Timeout for creating a container. It is several times the time needed on a heavily loaded host.
 pub(crate) const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval at which the process that holds an ended task's root checks whether to unmount it.
+pub(crate) const UNMOUNT_POLL: Duration = Duration::from_millis(500);
+/// Longest delay of that unmount. By then, the kernel has begun to write what was unsynced.
+pub(crate) const UNMOUNT_DELAY_MAX: Duration = Duration::from_secs(35);
 
 // Logs.
 

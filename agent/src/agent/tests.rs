@@ -29,6 +29,7 @@ use swarm_sys::fuse::Fuse;
 use tonic::{Request as Call, Response, Status, Streaming};
 
 use super::*;
+use crate::assignments::state::{AssignmentSet, AssignmentState, apply};
 
 const NODE: &str = "node1";
 
@@ -61,8 +62,8 @@ struct Manager {
     first: Mutex<Option<Assignments>>,
     session: Mutex<Option<mpsc::Sender<Result<ManagerMessage, Status>>>>,
     deaf: Mutex<bool>,
-    /// The lease to grant; `None` for a release that does not acknowledge heartbeats.
-    lease_ms: Mutex<Option<u32>>,
+    /// The lease to grant.
+    lease_ms: Mutex<u32>,
     records: Arc<volumes::Records>,
 }
 
@@ -94,14 +95,12 @@ impl Manager {
             .send_modify(|received| match message.message.clone() {
                 Some(ToManager::Heartbeat(heartbeat)) => {
                     received.heartbeats += 1;
-                    reply = self.lease_ms.lock().map(|lease_ms| {
-                        FromManager::HeartbeatAck(HeartbeatAck {
-                            sequence: heartbeat.sequence,
-                            lease_ms,
-                            cluster_allowance_ms: 0,
-                            patience_ms: u32::MAX,
-                        })
-                    });
+                    reply = Some(FromManager::HeartbeatAck(HeartbeatAck {
+                        sequence: heartbeat.sequence,
+                        lease_ms: *self.lease_ms.lock(),
+                        cluster_allowance_ms: 0,
+                        patience_ms: u32::MAX,
+                    }));
                 }
                 Some(ToManager::Goodbye(_)) => received.goodbyes += 1,
                 Some(ToManager::Ack(ack)) => received.acks.push(ack.revision),
@@ -142,7 +141,7 @@ impl Dispatcher for Service {
         let (sender, receiver) = mpsc::channel(64);
         let registered = FromManager::Registered(Registered {
             session_id: "s".to_owned(),
-            acknowledges_heartbeats: manager.lease_ms.lock().is_some(),
+            acknowledges_heartbeats: true,
             heartbeat_period: Some(prost_types::Duration {
                 seconds: 0,
                 nanos: 100_000_000,
@@ -209,7 +208,10 @@ impl Drop for Rig {
 impl Rig {
     async fn new() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let manager = Arc::new(Manager::default());
+        let manager = Arc::new(Manager {
+            lease_ms: Mutex::new(6000),
+            ..Manager::default()
+        });
         *manager.addr.lock() = listener.local_addr().unwrap().to_string();
         let service = DispatcherServer::new(Service(manager.clone()));
         let history = TasksServer::from_arc(manager.records.clone());
@@ -365,7 +367,7 @@ async fn an_assigned_task_runs_and_its_revision_is_acknowledged() {
 #[tokio::test]
 async fn a_task_that_stops_on_silence_starts_only_under_a_lease() {
     let rig = Rig::new().await;
-    *rig.manager.lease_ms.lock() = Some(0);
+    *rig.manager.lease_ms.lock() = 0;
     let mut single = task("a", 1, TaskState::Running);
     single.spec.as_mut().unwrap().silence = Some(SilencePolicy {
         action: SilenceAction::Stop.into(),
@@ -381,7 +383,7 @@ async fn a_task_that_stops_on_silence_starts_only_under_a_lease() {
         .received(|h| h.is("b", TaskState::Running) && h.heartbeats > 2)
         .await;
     assert_eq!(agent.containers_running(), 1);
-    *rig.manager.lease_ms.lock() = Some(6000);
+    *rig.manager.lease_ms.lock() = 6000;
     rig.manager
         .received(|h| h.is("a", TaskState::Running))
         .await;
@@ -686,6 +688,46 @@ async fn a_restart_adopts_running_tasks_without_a_manager() {
         .wait_for(|s| s.failed_endpoints.len() == 2)
         .await;
     rig.dataplane.wait_for(|s| s.sandboxes.is_empty()).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_stored_task_waits_for_its_login_only_if_its_image_needs_one() {
+    let rig = Rig::new().await;
+    let tasks = [("a", 1, "private"), ("b", 2, "present")].map(|(id, slot, image)| {
+        let mut task = task(id, slot, TaskState::Running);
+        let container = task.spec.as_mut().unwrap().container.as_mut().unwrap();
+        container.image = image.to_owned();
+        container.pull_auth.get_or_insert_default().password = "hunter2".to_owned();
+        Change::Task(task)
+    });
+    let changes = [&[network()][..], &tasks].concat();
+    let assigned = AssignmentSet {
+        complete: true,
+        applies_to: 0,
+        results_in: 1,
+        messages: vec![set(AssignmentsType::Complete, 0, 1, changes.clone())],
+    };
+    let none = AssignmentState::default();
+    let mut batch = WriteBatch::default();
+    batch.assignments(&none, &apply(&none, &assigned, &NODE.into()).unwrap());
+    let opened = LocalStore::open(&swarm_disk::SystemDisk, Threads::Dedicated, rig.dir.path());
+    opened.await.unwrap().0.commit(batch).await.unwrap();
+    rig.runtime.change(|state| {
+        state.private_images = [("private".to_owned(), "hunter2".to_owned())].into();
+    });
+
+    // The manager sends no assignments yet.
+    let agent = rig.agent().await;
+    let received = rig.manager.received(|h| h.is("b", TaskState::Running));
+    assert!(received.await.is("a", TaskState::Preparing));
+    let is_refused = |calls: &[String]| calls.contains(&"pull private".to_owned());
+    rig.runtime.wait_for(|state| is_refused(&state.calls)).await;
+    let again = set(AssignmentsType::Complete, 0, 1, changes);
+    rig.manager.send(FromManager::Assignments(again)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     agent.stop().await;
 }
 

@@ -1,5 +1,5 @@
 //! The agent's persistent state: accepted assignments (tasks, and networks with their tables),
-//! each task's progress, and the known managers.
+//! each task's progress, and the known managers. Registry logins are kept in memory only.
 //!
 //! The database is in `<data>/agent`. A single writer commits all pending batches together and
 //! syncs them. Values are split into 6 KiB parts under several keys, because sled stores a page
@@ -17,6 +17,7 @@ mod error;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 mod mark;
+mod migrations;
 mod records;
 mod writer;
 
@@ -79,22 +80,17 @@ impl LocalStore {
     ) -> Result<(Self, LocalState), LocalError> {
         let dir = data_dir.join("agent");
         let path = dir.join("db");
-        // Tasks contain registry credentials, so only root may read the directory.
-        let opened = disk.database(&dir, CACHE_BYTES).await;
-        let db = opened.map_err(|error| failed("open", &path, error))?;
-        let tree = db.tree(None);
-        let tree = tree.map_err(|error| failed("open", &path, error))?;
-        let records = tree.range(Bound::Unbounded, Bound::Unbounded);
-        let (state, sum) = read_all(records, &path)?;
-        let mark = open_mark(disk, &dir, sum.commits).await?;
+        migrations::finish(disk, &dir, CACHE_BYTES).await?;
+        let (mut written, mut state) = read(disk, &dir).await?;
+        if migrations::is_needed(disk, &dir, &state, written.sum) {
+            migrations::begin(disk, &dir, &*written.tree, &state, written.sum.commits).await?;
+            drop(written);
+            migrations::finish(disk, &dir, CACHE_BYTES).await?;
+            (written, state) = read(disk, &dir).await?;
+        }
+        migrations::mark_done(disk, &dir)?;
         let (queue, commits) = mpsc::channel(PENDING_MAX);
         let (breaks, broken) = watch::channel(None);
-        let written = StoreFiles {
-            db,
-            tree,
-            mark,
-            sum,
-        };
         let worker = threads
             .start("agent-store", write_loop(written, path, commits, breaks))
             .map_err(|error| failed("start the writer thread for", &dir, error.into()))?;
@@ -134,6 +130,25 @@ impl LocalStore {
             .map_err(|_| gone())?;
         result.await.map_err(|_| gone())?
     }
+}
+
+/// Opens the files of the store in `dir`, and reads and checks all records.
+async fn read(disk: &dyn Disk, dir: &Path) -> Result<(StoreFiles, LocalState), LocalError> {
+    let path = dir.join("db");
+    let opened = disk.database(dir, CACHE_BYTES).await;
+    let db = opened.map_err(|error| failed("open", &path, error))?;
+    let tree = db.tree(None);
+    let tree = tree.map_err(|error| failed("open", &path, error))?;
+    let records = tree.range(Bound::Unbounded, Bound::Unbounded);
+    let (state, sum) = read_all(records, &path)?;
+    let mark = open_mark(disk, dir, sum.commits).await?;
+    let files = StoreFiles {
+        db,
+        tree,
+        mark,
+        sum,
+    };
+    Ok((files, state))
 }
 
 #[cfg(test)]

@@ -154,7 +154,10 @@ impl Files {
 
     /// Writes the volume's dirty pages to disk, which cloning would otherwise do during the pause.
     fn sync(&self) -> Result<(), NoSnapshot> {
-        Ok(nix::unistd::syncfs(File::open(&self.volume)?).map_err(io::Error::from)?)
+        let volume = File::open(&self.volume)?;
+        // The first error may be an old one of another file, and is reported only once.
+        let sync = || nix::unistd::syncfs(&volume);
+        Ok(sync().or_else(|_| sync()).map_err(io::Error::from)?)
     }
 }
 

@@ -5,7 +5,7 @@ use swarm_proto::v1::tasks_client::TasksClient;
 use swarm_proto::v1::{
     AwaitSuccessorRequest, ForgottenRequest, ForgottenResponse, GetTaskFileRequest, Task,
 };
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::ManagerLink;
 
@@ -31,8 +31,6 @@ impl ManagerLink {
         loop {
             match self.request(ask).await {
                 Ok(response) if response.starting => {}
-                // An older manager does not tell.
-                Err(status) if status.code() == Code::Unimplemented => return Ok(()),
                 done => return done.map(drop),
             }
         }

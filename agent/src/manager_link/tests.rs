@@ -44,7 +44,7 @@ async fn a_denied_watch_is_opened_again_in_the_same_session() {
     };
     tokio::select! {
         never = link.follow("tests", open, |_, ()| ready(Ok(()))) => never,
-        retried = timeout(OLD_MANAGER_RETRY, count.wait_for(|calls| *calls > 2)) => assert!(retried.is_ok()),
+        retried = timeout(std::time::Duration::from_secs(10), count.wait_for(|calls| *calls > 2)) => assert!(retried.is_ok()),
     }
 }
 

@@ -14,8 +14,7 @@ use tonic::Status;
 use super::{ManagerLink, Session};
 use crate::directories::Directories;
 
-/// The client of the `NodeVolumes` service. Its requests wait for a session, and fail with
-/// `Unimplemented` if the manager is too old to record volumes.
+/// The client of the `NodeVolumes` service. Its requests wait for a session.
 pub(crate) struct VolumeLink {
     pub manager: ManagerLink,
     pub copies: Arc<dyn VolumeCopies>,

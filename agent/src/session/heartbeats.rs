@@ -24,8 +24,6 @@ const PENDING_MAX: usize = 64;
 #[derive(Debug)]
 pub(super) struct Heartbeats {
     period: Duration,
-    /// Whether the manager acknowledges heartbeats; older releases do not.
-    is_acknowledged: bool,
     sequence: u64,
     /// The unacknowledged heartbeats, oldest first, with the times at which they were sent.
     pending: VecDeque<(u64, Instant)>,
@@ -42,10 +40,9 @@ pub(super) struct Heartbeats {
 }
 
 impl Heartbeats {
-    pub fn new(period: Duration, is_acknowledged: bool, now: Instant) -> Self {
+    pub fn new(period: Duration, now: Instant) -> Self {
         Self {
             period,
-            is_acknowledged,
             sequence: 0,
             pending: VecDeque::new(),
             delays: Delays::default(),
@@ -65,9 +62,6 @@ impl Heartbeats {
     pub fn send(&mut self, now: Instant) -> Heartbeat {
         let late = now.saturating_duration_since(self.due);
         self.due = now + Self::interval(self.period);
-        if !self.is_acknowledged {
-            return Heartbeat::default();
-        }
         // A pending heartbeat measures the same stall.
         if late > STALL && self.pending.is_empty() {
             self.delays.record(late);
@@ -143,17 +137,9 @@ mod tests {
     }
 
     #[test]
-    fn an_older_manager_is_never_overdue() {
-        let now = Instant::now();
-        let mut heartbeats = Heartbeats::new(HEARTBEAT, false, now);
-        assert_eq!(heartbeats.send(now), Heartbeat::default());
-        assert_eq!(heartbeats.overdue_at(), None);
-    }
-
-    #[test]
     fn a_node_without_a_lease_does_not_wait_for_a_long_period() {
         let now = Instant::now();
-        let mut heartbeats = Heartbeats::new(HEARTBEAT * 60, true, now);
+        let mut heartbeats = Heartbeats::new(HEARTBEAT * 60, now);
         let first = heartbeats.send(now);
         assert_eq!(heartbeats.acknowledged(&ack(first, 0), now), None);
         assert_eq!(heartbeats.due, now + HEARTBEAT);
@@ -164,7 +150,7 @@ mod tests {
         let now = Instant::now();
         let mut patience = None;
         for _ in 0..4 {
-            let mut heartbeats = Heartbeats::new(HEARTBEAT, true, now);
+            let mut heartbeats = Heartbeats::new(HEARTBEAT, now);
             heartbeats.inherited_stall = patience;
             let first = heartbeats.send(now);
             heartbeats.acknowledged(&ack(first, 9000), now);
@@ -180,7 +166,7 @@ mod tests {
         #[test]
         fn a_broken_path_leaves_time_for_a_new_session_and_a_lost_packet_breaks_none(ms in 0..1000u64) {
             let (start, round_trip) = (Instant::now(), Duration::from_millis(ms));
-            let mut heartbeats = Heartbeats::new(HEARTBEAT, true, start);
+            let mut heartbeats = Heartbeats::new(HEARTBEAT, start);
             let first = heartbeats.send(start);
             heartbeats.acknowledged(&ack(first, 9000), start + round_trip);
             let sent = heartbeats.due;
@@ -195,7 +181,7 @@ mod tests {
         #[test]
         fn no_delay_extends_a_lease(delay in 0..60_000u64, lease_ms in 0..20_000u32) {
             let sent = Instant::now();
-            let mut heartbeats = Heartbeats::new(HEARTBEAT, true, sent);
+            let mut heartbeats = Heartbeats::new(HEARTBEAT, sent);
             let response = ack(heartbeats.send(sent), lease_ms);
             let now = sent + Duration::from_millis(delay);
             heartbeats.send(now);

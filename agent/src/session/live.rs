@@ -201,7 +201,6 @@ impl Live {
             Some(FromManager::StatusAck(ack)) => at.reporter.acknowledged(ack.sequence),
             Some(FromManager::HeartbeatAck(ack)) => self.measure(&ack, at),
             Some(FromManager::Info(info)) => {
-                at.reporter.set_level(info.feature_level);
                 at.learn(info);
                 self.update_leader_search(at);
             }

@@ -132,25 +132,6 @@ impl Reporter {
         queue.entries.append(&mut queue.committed);
     }
 
-    /// Notes the managers' feature level. If it has changed, repeats the statuses of which they may have
-    /// dropped a part.
-    pub fn set_level(&self, level: u32) {
-        let queue = &mut *self.queue.lock();
-        if queue.level.replace(level).is_some_and(|old| old != level) {
-            let all = queue
-                .committed
-                .iter()
-                .chain(&queue.entries)
-                .filter(|(_, it)| it.status.has_observations());
-            for (task, status) in
-                Vec::from_iter(all.map(|(task, it)| (task.clone(), it.status.clone())))
-            {
-                queue.push(&task, status);
-            }
-            self.changed.notify_one();
-        }
-    }
-
     /// How many tasks have a status that no manager has acknowledged.
     #[must_use]
     pub fn unacknowledged(&self) -> usize {
@@ -177,8 +158,6 @@ struct Queue {
     unsent: BTreeMap<u64, TaskId>,
     /// See [`Reporter::note`].
     notes: BTreeMap<TaskId, Notes>,
-    /// See [`Reporter::set_level`].
-    level: Option<u32>,
     next_order: u64,
     last_sequence: u64,
     /// Sequence number of the newest acknowledged report in this session.

@@ -34,7 +34,7 @@ pub struct SessionTiming {
     pub round_trip: Duration,
     /// The largest allowance of any node, which extends the timeouts of work that crosses the cluster.
     pub allowance: Duration,
-    /// The end of the node's lease; `None` if the manager is too old to grant one.
+    /// The end of the node's lease; `None` until this process has had a session.
     pub lease_end: Option<Instant>,
     /// Like `lease_end`, but `None` until this process has been granted a lease.
     pub granted_until: Option<Instant>,
@@ -43,7 +43,7 @@ pub struct SessionTiming {
 }
 
 impl SessionTiming {
-    /// Whether the manager grants leases, and the node has none.
+    /// Whether the node has had a session, and has no lease now.
     pub(crate) fn is_expired(&self, now: Instant) -> bool {
         self.lease_end.is_some_and(|end| end <= now)
     }

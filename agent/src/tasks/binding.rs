@@ -42,21 +42,13 @@ impl Binding<'_> {
         let mut duplicates = 0;
         loop {
             let local = self.settled_copy().await;
-            let superseded = local
-                .as_ref()
-                .filter(|copy| copy.role() == VolumeRole::Superseded);
-            if (local.is_none() || superseded.is_some()) && !may_create {
+            let is_usable = local.is_some_and(|copy| copy.role() != VolumeRole::Superseded);
+            if !is_usable && !may_create {
                 let consent = self.ask(self.request(None, false)).await?;
-                if let Some(known) = consent.as_ref().and_then(|it| it.definition.as_ref()) {
+                if let Some(known) = &consent.definition {
                     let what = format!("volume {name} to be created");
                     let defining = self.volumes.define(self.task, known);
                     self.waiting.on(what, defining).await?;
-                }
-                if let (None, Some(old)) = (consent, superseded) {
-                    return Err(format!(
-                        "volume {name} has moved to node {}, and the copy on this node is outdated: run the task there",
-                        old.moved_to
-                    ).into());
                 }
                 may_create = true;
                 // A move may have begun to deliver the volume meanwhile, so look again.
@@ -66,14 +58,13 @@ impl Binding<'_> {
             let what = format!("volume {name} to be created or mounted");
             let volume = self.waiting.on(what, ensuring).await?;
             let created = is_new_for(self.task, &volume, may_create);
-            match self.ask(self.request(Some(&volume), created)).await? {
-                Some(response) if response.duplicate => {
-                    pause(duplicates, &never).await;
-                    duplicates += 1;
-                    self.link.renew_identities(&[volume.id()]).await?;
-                }
-                response => return Ok((volume, response.unwrap_or_default())),
+            let response = self.ask(self.request(Some(&volume), created)).await?;
+            if !response.duplicate {
+                return Ok((volume, response));
             }
+            pause(duplicates, &never).await;
+            duplicates += 1;
+            self.link.renew_identities(&[volume.id()]).await?;
         }
     }
 
@@ -82,8 +73,7 @@ impl Binding<'_> {
     /// # Errors
     /// Fails if the task must be rejected.
     pub async fn directory(&self, is_empty: bool) -> Result<BindVolumeResponse, ContainerError> {
-        let consent = self.ask(self.request(None, is_empty)).await?;
-        Ok(consent.unwrap_or_default())
+        self.ask(self.request(None, is_empty)).await
     }
 
     /// Tells the managers that the mount's volume has taken the place of a kept one.
@@ -137,12 +127,8 @@ impl Binding<'_> {
         }
     }
 
-    /// Calls `BindVolume` until a manager decides. Returns `None` if the managers are too old to
-    /// record volumes.
-    async fn ask(
-        &self,
-        request: BindVolumeRequest,
-    ) -> Result<Option<BindVolumeResponse>, ContainerError> {
+    /// Calls `BindVolume` until a manager decides.
+    async fn ask(&self, request: BindVolumeRequest) -> Result<BindVolumeResponse, ContainerError> {
         let name = &self.mount.source;
         let asking = async {
             let never = CancellationToken::new();
@@ -150,11 +136,10 @@ impl Binding<'_> {
             loop {
                 // The call's future is large, and each caller's would contain it.
                 let status = match Box::pin(self.link.bind(request.clone())).await {
-                    Ok(response) => return Ok(Some(response)),
+                    Ok(response) => return Ok(response),
                     Err(status) => status,
                 };
                 match status.code() {
-                    Code::Unimplemented => return Ok(None),
                     Code::FailedPrecondition
                     | Code::InvalidArgument
                     | Code::PermissionDenied

@@ -407,11 +407,12 @@ impl Driver {
             Action::CancelPrepare => self.prepare.cancel(),
             Action::Pull => {
                 let cancel = self.prepare.clone();
+                let wanted = self.wanted.clone();
                 self.step("pull", async move {
                     let _pulling = Pulling::begin(deps.images.clone()).await;
                     tokio::select! {
                         () = cancel.cancelled() => Done::Nothing,
-                        result = pull(&deps, &task) => Done::Event(match result {
+                        result = pull(&deps, wanted) => Done::Event(match result {
                             Ok(()) => Event::ImageReady,
                             Err(failure) => Event::PrepareFailed(Prepare::Image, failure),
                         }),

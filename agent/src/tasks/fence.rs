@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_proto::TaskId;
-use swarm_proto::level::FAILOVER;
 use swarm_proto::liveness::{LEASE_MARGIN, RESTART_MAX};
 use swarm_proto::v1::{Departure, NodeDescription, Task};
 use swarm_runtime::{Deadline, Runtime};
@@ -37,15 +36,11 @@ pub(crate) struct Fences {
 }
 
 /// Returns the time from which the delays count; `None` if this process has had no lease.
-fn leased_until(session: &SessionState, own: Departure, now: Instant) -> Option<Instant> {
-    let timing = &session.timing;
-    // A manager of an early release grants no leases.
-    let is_led = timing.lease_end.is_none() && session.has_leader();
-    let end = timing.granted_until.or(is_led.then_some(now))?;
+fn leased_until(session: &SessionState, own: Departure) -> Option<Instant> {
+    let end = session.timing.granted_until?;
     // The record alone may be that of the previous process, and about to be withdrawn.
-    let is_excused = own == Departure::Restart
-        && session.node().is_some_and(|node| node.departure() == own)
-        && session.info.iter().any(|it| it.feature_level >= FAILOVER);
+    let is_excused =
+        own == Departure::Restart && session.node().is_some_and(|node| node.departure() == own);
     Some(if is_excused { end + RESTART_MAX } else { end })
 }
 
@@ -127,8 +122,9 @@ impl Fences {
 
     /// Returns the time until `delay` after the end of the lease.
     fn lease_left(&self, delay: Duration) -> Option<Duration> {
-        let (own, now) = (self.description.borrow().departure(), Instant::now());
-        let end = leased_until(&self.session.borrow(), own, now)?;
+        let own = self.description.borrow().departure();
+        let now = Instant::now();
+        let end = leased_until(&self.session.borrow(), own)?;
         Some(
             end.checked_add(delay)
                 .map_or(delay, |at| at.saturating_duration_since(now)),

@@ -62,12 +62,12 @@ pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, SpecError> {
         host_ports: host_ports(task),
         nameservers,
         search: spec.dns_search.clone(),
-        isolated: task.isolated,
+        isolated: task.isolated || task.has_no_network(),
     })
 }
 
 /// Refuses what would reach out of a rehearsal. The managers start no such service, but a one-off
-/// task or an earlier version may ask for it.
+/// task may ask for it.
 fn check_isolation(task: &Task) -> Result<(), SpecError> {
     let spec = task.spec.as_deref().filter(|_| task.isolated);
     spec.and_then(rehearsal::obstacle)

@@ -3,7 +3,6 @@
 use swarm_engine::tasks::spec::container_spec;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::blocker::Blocker;
-use swarm_proto::data::DirectoryRule;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{Mount, Reason, Task, TaskState, Volume, WrittenVolume};
 use swarm_proto::volume_record::{OPTIONS_DIFFER, is_built_in};
@@ -29,8 +28,12 @@ pub(crate) async fn by_state(
     let mounts = container_spec(task).map_or(&[][..], |spec| &spec.mounts);
     let declared = volumes.image_volumes(&task.into()).await;
     let declared = declared.unwrap_or_default();
-    let bound = bound_volume(&declared, mounts);
-    let bound = bound.filter(|_| task.directory_rule() != DirectoryRule::All);
+    // A leader below `Gate::DataRule` reads this reason for a task that lacks either flag.
+    let bound = if task.binds_directories && task.keeps_data {
+        None
+    } else {
+        bound_volume(&declared, mounts)
+    };
     let facts = tokio::time::timeout(RESOLVE_TIMEOUT, mount_facts::of(task, &declared)).await;
     let facts = facts.ok().and_then(|mut facts| {
         if !written.is_empty() {

@@ -156,6 +156,8 @@ pub(super) async fn mirror(
         {
             swarm_sys::tree::remove_tree(dir).map_err(|error| failed(dir, error))?;
         }
+        let source = File::open(&from.data).map_err(|error| failed(&from.data, error))?;
+        swarm_sys::writeback::skip_past_errors(source);
         swarm_transfer::clone_tree(&from.data, &to.data, &to.scratch, &control)?;
         let synced = File::open(&to.data).and_then(|root| Ok(nix::unistd::syncfs(root)?));
         synced.map_err(|error| failed(&to.data, error))

@@ -93,9 +93,11 @@ fn assignment(
             .is_some_and(|own| own.says_the_same(claim))
     };
     // Another swarm, or an earlier state, does not know that the volume has diverged.
-    let stays_protected = copy.reserved_for == RECOVERY
-        && record.reserved_for.is_empty()
-        && record.claim.iter().all(|claim| claim.slots.is_empty());
+    let has_slots = match &record.claim {
+        Some(claim) => !claim.slots.is_empty(),
+        None => !record.reserved_for.is_empty(),
+    };
+    let stays_protected = copy.reserved_for == RECOVERY && !has_slots;
     let reserved = if stays_protected {
         present(copy)
     } else {
@@ -338,7 +340,8 @@ mod tests {
             reserved_for: RECOVERY.into(),
             ..copy(VolumeRole::Active)
         }];
-        for (slots, reserved_for) in [(0, RECOVERY), (1, "")] {
+        for (slots, service, reserved_for) in [(0, "", RECOVERY), (0, "db", RECOVERY), (1, "", "")]
+        {
             let claim = SlotClaim {
                 slots: vec![ClaimedSlot::default(); slots],
                 ..SlotClaim::default()
@@ -346,6 +349,7 @@ mod tests {
             let assignments = VolumeAssignments {
                 volumes: vec![AssignedVolume {
                     claim: Some(claim),
+                    reserved_for: service.to_owned(),
                     ..record("me", 1)
                 }],
                 ..VolumeAssignments::default()

@@ -6,10 +6,10 @@ use swarm_proto::v1::VolumeReport;
 use swarm_sys::retry::pause;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::manager_link::volumes::VolumeLink;
-use crate::timing::{OLD_MANAGER_RETRY, VOLUME_REPORT_DELAY};
+use crate::timing::VOLUME_REPORT_DELAY;
 
 /// Keeps the managers' records of this node's volumes current until `cancel` is cancelled.
 pub(crate) async fn keep_reported(link: Arc<VolumeLink>, cancel: CancellationToken) {
@@ -27,10 +27,6 @@ pub(crate) async fn keep_reported(link: Arc<VolumeLink>, cancel: CancellationTok
                             () = link.promoted.notified() => {}
                             () = is_due(&link, &known) => {}
                         }
-                    }
-                    Err(status) if status.code() == Code::Unimplemented => {
-                        tracing::debug!("the managers do not record volumes yet");
-                        sleep(OLD_MANAGER_RETRY).await;
                     }
                     Err(status) => {
                         tracing::info!(%status, "cannot report the node's volumes; retrying");

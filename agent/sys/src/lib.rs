@@ -17,3 +17,4 @@ pub mod panics;
 pub mod process;
 pub mod retry;
 pub mod tree;
+pub mod writeback;

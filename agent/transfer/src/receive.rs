@@ -56,8 +56,12 @@ pub(crate) fn receive_for(
     let mut prepare = || {
         let hello = read_hello(&mut reader)?;
         std::fs::create_dir_all(root).on("create", b"")?;
+        let is_first_pass = std::fs::read_dir(root).is_ok_and(|mut names| names.next().is_none());
         let root = tree::open_root(root)?;
         space::check(root.as_fd(), scratch, hello.usage)?;
+        if lifetime == Lifetime::Durable && is_first_pass {
+            swarm_sys::writeback::skip_past_errors(&root);
+        }
         let index = Index::open(scratch, hello.usage.inodes, lifetime).in_scratch()?;
         Ok((hello, root, index))
     };

@@ -55,7 +55,9 @@ impl Stamps {
                 nanos: time.subsec_nanos(),
             });
         if settled_before.is_some() && sync {
-            rustix::fs::syncfs(root).on("sync", b"")?;
+            // The first error may be an old one of another file, and is reported only once.
+            let sync = || rustix::fs::syncfs(root);
+            sync().or_else(|_| sync()).on("sync", b"")?;
         }
         Ok(Self { settled_before })
     }

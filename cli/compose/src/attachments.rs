@@ -4,24 +4,28 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use swarm_proto::host::{HOST_NETWORK, NO_NETWORK};
 use swarm_proto::v1::NetworkAttachmentConfig;
 use swarm_proto::validate::{Invalid, text};
 
 use super::deploy::Deploy;
 use super::fields::{Field, Fields};
-use super::objects::{DEFAULT, HOST, Network};
+use super::objects::{BRIDGE, DEFAULT, Network, named_in};
 
-/// Returns a service's network attachments, keyed by the network names in the Compose file.
+/// Returns a service's network attachments, and the names in the Compose file of the networks that
+/// they need. A network mode is an attachment to the predefined network of that name.
 pub fn attachments(
     name: &str,
     deploy: &Deploy<'_>,
     networks: &BTreeMap<String, Network>,
-) -> BTreeMap<String, NetworkAttachmentConfig> {
+) -> (Vec<String>, Vec<NetworkAttachmentConfig>) {
     let service = deploy.service;
     let given = service.get("networks");
     let given = given.filter(|field| !field.is_empty_or_false());
-    if is_on_host(service, given.is_some()) {
-        return [(HOST.to_owned(), attached(HOST))].into();
+    if let Some(mode) = network_mode(service, given.is_some()) {
+        // A task without networks is on its node's bridge.
+        let attachment = (mode != BRIDGE).then(|| attached(mode));
+        return (Vec::new(), Vec::from_iter(attachment));
     }
     let named: Vec<(&str, Field<'_>)> = match &given {
         Some(given) if given.is_map() => given.entries(),
@@ -68,7 +72,7 @@ pub fn attachments(
         }
         all.insert(short.to_owned(), attachment);
     }
-    all
+    all.into_iter().unzip()
 }
 
 fn attached(network: &str) -> NetworkAttachmentConfig {
@@ -82,22 +86,48 @@ fn alias(name: &str) -> Result<(), Invalid> {
     text::domain("the network alias", name)
 }
 
-/// Returns whether `network_mode` selects the host's network. Warns about any other use of the key.
-fn is_on_host(service: &Fields<'_>, has_networks: bool) -> bool {
-    let mode = service.get("network_mode");
-    let Some(mode) = mode.filter(|field| !field.is_empty_or_false()) else {
-        return false;
-    };
-    match mode.text() {
-        None => {}
-        Some(_) if has_networks => mode.ignore("the service is attached to its `networks` instead"),
-        Some(HOST) => return true,
-        Some(other) => mode.ignore(&format!(
-            "only host is supported, not {}, so the service is attached to the stack's default network",
-            text::quoted(other)
-        )),
+/// Returns the predefined network that `network_mode` selects, and reports any other value.
+fn network_mode(service: &Fields<'_>, has_networks: bool) -> Option<&'static str> {
+    let field = service.get("network_mode");
+    let field = field.filter(|field| !field.is_empty_or_false())?;
+    match field.text()? {
+        HOST_NETWORK if has_networks => {
+            field.ignore("the service is attached to its `networks` instead");
+        }
+        HOST_NETWORK => return Some(HOST_NETWORK),
+        _ if has_networks => {
+            field.problem("cannot be combined with `networks`: remove one of them");
+        }
+        NO_NETWORK => return Some(NO_NETWORK),
+        BRIDGE | "default" if !service.items("links").is_empty() => {
+            field.problem(
+                "keeps the service off the stack's networks, so its `links` would not resolve: remove this key from it and from the linked services, or remove `links`",
+            );
+        }
+        BRIDGE | "default" => {
+            field.warn(
+                "keeps the service off the stack's networks, as in Compose; `docker stack deploy` would attach it to the default one",
+            );
+            return Some(BRIDGE);
+        }
+        mode if mode.starts_with("service:") || mode.starts_with("container:") => {
+            field.problem(
+                "is not supported: a task cannot use another container's network. To send all its traffic through that container, run both programs in one service; to give it a network of its own, with direct access to the outside, remove this key",
+            );
+        }
+        _ => field.invalid("must be host, none or bridge: list any other network under `networks`"),
     }
-    false
+    None
+}
+
+/// Returns the names in the Compose file of a service's networks, without checking its keys.
+pub fn network_names<'a>(service: &Fields<'a>) -> Vec<&'a str> {
+    let named = named_in(service.field.node, "networks");
+    if named.is_empty() && service.non_empty("network_mode").is_none() {
+        vec![DEFAULT]
+    } else {
+        named
+    }
 }
 
 /// Reads `container_name`, which becomes an alias because Compose lets other containers resolve it.

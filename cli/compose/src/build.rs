@@ -205,13 +205,18 @@ fn flags(build: &Fields<'_>) -> Vec<String> {
         if let Some(flag) = flag(&PAIRS) {
             for pair in field.pairs() {
                 // An argument without a value takes it from the variables.
-                let scope = field.context.scope_of(field.node.location);
                 let inherited = || {
-                    let value = field.context.variable(scope, &pair.name)?;
+                    let value =
+                        field
+                            .context
+                            .inherit(field.node.location, &field.key, &pair.name)?;
                     field.context.counted(field.node.location, value)
                 };
                 flags.push(
-                    match pair.value.or_else(|| inherited().filter(|_| key == "args")) {
+                    match pair
+                        .value
+                        .or_else(|| (key == "args").then(inherited).flatten())
+                    {
                         Some(value) => format!("{flag}={}={value}", pair.name),
                         None => format!("{flag}={}", pair.name),
                     },

@@ -2,12 +2,14 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::{Component, Path, PathBuf};
-use std::{fmt, io};
 
 use swarm_flag_values::Decoded;
 
 use super::Input;
+use super::read_error::ReadError;
+use super::unset::{Incomplete, Unset};
 
 /// Maximum number of problems reported.
 const PROBLEMS_MAX: usize = 20;
@@ -64,6 +66,35 @@ impl fmt::Display for Problem {
     }
 }
 
+/// The files from which a stack was loaded, as shown to the user, in the order of their reading.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Origin {
+    /// The Compose files, with those that `include` and `extends` name.
+    pub files: Vec<String>,
+    /// The files whose variables are interpolated.
+    pub variable_files: Vec<String>,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}", self.files.join(", "))?;
+        if self.variable_files.is_empty() {
+            return Ok(());
+        }
+        write!(
+            out,
+            ", with variables from {}",
+            self.variable_files.join(", ")
+        )
+    }
+}
+
+fn add_once(names: &mut Vec<String>, name: String) {
+    if !names.contains(&name) {
+        names.push(name);
+    }
+}
+
 /// The file and line of a value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
@@ -93,7 +124,15 @@ struct Source {
 #[derive(Default)]
 struct Scope {
     parent: Option<usize>,
-    variables: BTreeMap<String, String>,
+    variables: BTreeMap<String, Definition>,
+}
+
+/// A variable of a project's environment file.
+#[derive(Clone)]
+pub struct Definition {
+    pub value: String,
+    /// An unset variable from which the value is built, directly or through other variables.
+    pub unset: Option<Unset>,
 }
 
 /// A problem or a warning whose file is identified by index rather than by path.
@@ -109,11 +148,15 @@ pub struct Context<'a> {
     pub stack: &'a str,
     pub input: &'a Input<'a>,
     sources: RefCell<Vec<Source>>,
+    origin: RefCell<Origin>,
     scopes: RefCell<Vec<Scope>>,
     problems: RefCell<Vec<Finding>>,
     warnings: RefCell<Vec<Finding>>,
-    /// The unset variables that were warned about, so that each gets only one warning.
+    /// The unset and incomplete variables that were warned about, so that each gets only one warning.
     unset: RefCell<BTreeSet<String>>,
+    /// The values in which a variable is not set, by their location and their interpolated text,
+    /// each with a message that names the variable.
+    incomplete: RefCell<BTreeMap<(Location, String), String>>,
     /// The warnings that apply only if the stack runs on other machines.
     local_binds: RefCell<Vec<Finding>>,
     /// Number of problems dropped after `COLLECTED_MAX` was reached.
@@ -128,10 +171,12 @@ impl<'a> Context<'a> {
             stack,
             input,
             sources: RefCell::default(),
+            origin: RefCell::default(),
             scopes: RefCell::default(),
             problems: RefCell::default(),
             warnings: RefCell::default(),
             unset: RefCell::default(),
+            incomplete: RefCell::default(),
             local_binds: RefCell::default(),
             more: Cell::new(0),
             files: Cell::new(0),
@@ -218,7 +263,7 @@ impl<'a> Context<'a> {
     }
 
     /// Registers a variable scope nested in `parent` and returns its index.
-    pub fn scope(&self, parent: Option<usize>, variables: BTreeMap<String, String>) -> usize {
+    pub fn scope(&self, parent: Option<usize>, variables: BTreeMap<String, Definition>) -> usize {
         let mut scopes = self.scopes.borrow_mut();
         scopes.push(Scope { parent, variables });
         scopes.len() - 1
@@ -235,8 +280,22 @@ impl<'a> Context<'a> {
 
     /// Like [`Self::variable`], but [`PROJECT_NAME`] has the value that the user has given it.
     pub fn defined_variable(&self, scope: usize, name: &str) -> Option<String> {
+        self.definition(scope, name).map(|found| found.value)
+    }
+
+    /// Returns why the value that [`Self::variable`] returns is incomplete, if it is.
+    pub fn incomplete_variable(&self, scope: usize, name: &str) -> Option<Incomplete> {
+        if name == PROJECT_NAME {
+            return None;
+        }
+        let unset = self.definition(scope, name)?.unset?;
+        let name = name.to_owned();
+        Some(Incomplete { name, unset })
+    }
+
+    fn definition(&self, scope: usize, name: &str) -> Option<Definition> {
         if let Some(value) = (self.input.env)(name) {
-            return Some(value);
+            return Some(Definition { value, unset: None });
         }
         let scopes = self.scopes.borrow();
         let mut found = None;
@@ -248,15 +307,43 @@ impl<'a> Context<'a> {
         found.cloned()
     }
 
-    /// Looks up a variable for the value at `location`. Unlike [`Self::variable`], also warns if
-    /// the name of the stack hides the shell's variable.
+    /// Looks up a variable for the value at `location`. Unlike [`Self::variable`], also warns if it
+    /// is incomplete or hides the shell's variable.
     pub fn inherit(&self, location: Location, key: &str, name: &str) -> Option<String> {
-        let value = self.variable(self.scope_of(location), name)?;
-        if name == PROJECT_NAME && (self.input.env)(name).is_some_and(|shell| shell != value) {
+        let scope = self.scope_of(location);
+        self.warn_if_hidden(location, key, name);
+        self.warn_if_incomplete(scope, location, key, name);
+        self.variable(scope, name)
+    }
+
+    /// Warns if the name of the stack hides the shell's variable `name`.
+    pub fn warn_if_hidden(&self, location: Location, key: &str, name: &str) {
+        if name == PROJECT_NAME && (self.input.env)(name).is_some_and(|shell| shell != self.stack) {
             let message = format!("{name} is the name of the stack, not the shell's variable");
             self.warn(location, key, message);
         }
-        Some(value)
+    }
+
+    /// Records that a variable was not set when a value became `text`.
+    pub fn note_incomplete(&self, location: Location, text: &str, reason: String) {
+        let value = (location, text.to_owned());
+        self.incomplete.borrow_mut().insert(value, reason);
+    }
+
+    /// Returns the reason that [`Self::note_incomplete`] has recorded for this value.
+    pub fn why_incomplete(&self, location: Location, text: &str) -> Option<String> {
+        let value = (location, text.to_owned());
+        self.incomplete.borrow().get(&value).cloned()
+    }
+
+    /// Warns about the first use of a variable that is built from one that is not set.
+    pub fn warn_if_incomplete(&self, scope: usize, location: Location, key: &str, name: &str) {
+        if let Some(incomplete) = self.incomplete_variable(scope, name)
+            && self.unset.borrow_mut().insert(name.to_owned())
+        {
+            let message = format!("{incomplete}: using an empty string for that part");
+            self.warn(location, key, message);
+        }
     }
 
     /// Warns about the first use of a variable that is not set.
@@ -284,27 +371,38 @@ impl<'a> Context<'a> {
         self.in_order(self.local_binds.borrow().clone())
     }
 
-    /// Reads a file; `None` if it does not exist.
-    pub fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, String> {
+    pub fn read(&self, path: &Path) -> Result<Vec<u8>, ReadError> {
         self.files.set(self.files.get() + 1);
         if self.files.get() > FILES_MAX {
-            return Err(format!(
-                "cannot be read: a stack may use at most {FILES_MAX} files"
-            ));
+            return Err(ReadError::TooMany(FILES_MAX));
         }
-        match (self.input.read)(path) {
-            Ok(data) if data.len() > FILE_MAX => {
-                Err("is larger than 8 MB, the size limit for one file".to_owned())
-            }
-            Ok(data) => Ok(Some(data)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(format!("cannot be read: {error}")),
+        let data = (self.input.read)(path)?;
+        if data.len() > FILE_MAX {
+            return Err(ReadError::TooLarge);
         }
+        Ok(data)
     }
 
-    /// Reads and decodes a text file; `None` if it does not exist.
-    pub fn read_text(&self, path: &Path) -> Result<Option<Decoded>, String> {
-        Ok(self.read(path)?.map(|data| Decoded::new(&data)))
+    /// Reads and decodes a text file.
+    pub fn read_text(&self, path: &Path) -> Result<Decoded, ReadError> {
+        self.read(path).map(|data| Decoded::new(&data))
+    }
+
+    /// Records a Compose file that is merged into the stack.
+    pub fn note_merged(&self, path: &Path) {
+        add_once(&mut self.origin.borrow_mut().files, self.shown_path(path));
+    }
+
+    /// Records a file whose variables are interpolated.
+    pub fn note_variables(&self, path: &Path) {
+        add_once(
+            &mut self.origin.borrow_mut().variable_files,
+            self.shown_path(path),
+        );
+    }
+
+    pub fn origin(&self) -> Origin {
+        self.origin.borrow().clone()
     }
 
     pub fn problem(&self, location: Location, key: &str, message: impl Into<String>) {

@@ -32,13 +32,14 @@ pub struct Discovered {
 }
 
 /// Returns the files that `COMPOSE_FILE` lists, or else those of the nearest directory that has a
-/// Compose file. Ignores `input.files`.
+/// Compose file. Ignores `input.files`. `exists` must be true for any entry of a directory, so that
+/// one which cannot be read is an error later.
 ///
 /// # Errors
-/// Fails if there is no such directory, or if an `--env-file` is invalid.
+/// Fails if there is no such directory, or if a file of variables is invalid.
 pub fn discover(
     input: &Input<'_>,
-    is_file: &dyn Fn(&Path) -> bool,
+    exists: &dyn Fn(&Path) -> bool,
 ) -> Result<Discovered, Vec<Problem>> {
     let context = Context::new("", input);
     let here = input.current_dir;
@@ -52,7 +53,7 @@ pub fn discover(
         let separator = variable("COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
         found.files = list.split(&separator).map(PathBuf::from).collect();
     } else {
-        let has_project = |dir: &&Path| FILES.iter().any(|name| is_file(&dir.join(name)));
+        let has_project = |dir: &&Path| FILES.iter().any(|name| exists(&dir.join(name)));
         let Some(dir) = here.ancestors().find(has_project) else {
             return Err(vec![Problem::general(format!(
                 "no compose.yaml or docker-compose.yml in {} or a directory above it: name the file with -c",
@@ -60,7 +61,7 @@ pub fn discover(
             ))]);
         };
         for names in [FILES, OVERRIDES] {
-            let mut present = names.iter().filter(|name| is_file(&dir.join(name)));
+            let mut present = names.iter().filter(|name| exists(&dir.join(name)));
             let Some(first) = present.next() else {
                 continue;
             };
@@ -71,10 +72,15 @@ pub fn discover(
     }
     found.env_files = input.env_files.to_vec();
     let dir = project::directory(&found.files, here);
-    if found.env_files.is_empty() && dir != here && is_file(&here.join(".env")) {
+    if found.env_files.is_empty()
+        && dir != here
+        && let Some(near) = variables::default_file(&context, here)
+    {
         // The variables of the current directory take precedence over those of the project's.
-        found.env_files = vec![dir.join(".env"), here.join(".env")];
-        found.env_files.retain(|path| is_file(path));
+        found
+            .env_files
+            .extend(variables::default_file(&context, &dir));
+        found.env_files.push(near);
     }
     Ok(found)
 }

@@ -1,16 +1,17 @@
 //! Parses environment files: `.env` and the files named by `env_file`. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_flag_values::{self as flag_values, Decoded};
 
-use super::context::{Context, Location};
 use super::interpolate::{self, Interpolator, Lookup};
+use super::unset::Unset;
 
 /// Maximum total size of the values in one file after interpolation, in bytes.
 const VALUES_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of variables in one file.
 const VARIABLES_MAX: usize = 10_000;
+const NOT_A_PAIR: &str = "a line must be KEY=value, e.g. TZ=UTC";
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Variable {
@@ -18,75 +19,58 @@ pub struct Variable {
     /// `None` for a line without "=", which takes its value from the environment.
     pub value: Option<String>,
     pub line: usize,
+    /// A variable that the value refers to, and that has neither a value nor a default.
+    pub unset: Option<Unset>,
+    /// The variables whose values are parts of this one.
+    pub substituted: BTreeSet<String>,
 }
 
 /// A line number and an error message.
 pub type ParseError = (usize, String);
 
-/// Returns the text of a file. Warns about invalid text outside comments, and about CR line ends.
-pub fn checked(context: &Context<'_>, source: u32, decoded: Decoded) -> String {
+/// Returns the text of a file. Fails on invalid text outside comments, and on CR line ends.
+pub fn text(decoded: Decoded) -> Result<String, ParseError> {
     if let Some(line) = decoded.damaged_line() {
-        let message = "the invalid characters in this line are replaced with U+FFFD, as in \
-                       Compose: save the file as UTF-8";
-        context.warn(Location::new(source, line), "", message);
+        let message = "this line is not valid UTF-8: save the file as UTF-8";
+        return Err((line, message.to_owned()));
     }
     let text = decoded.text.trim_end();
     if text.contains('\r') && !text.contains('\n') {
-        let message = "the whole file is one line, as in Docker, because its lines end in CR: save \
-                       it with LF or CRLF";
-        context.warn(Location::new(source, 1), "", message);
+        let message = "the whole file is one line, because its lines end in CR: save it with LF \
+                       or CRLF";
+        return Err((1, message.to_owned()));
     }
-    decoded.text
+    Ok(decoded.text)
 }
 
-/// Parses a file with Compose's rules for quotes, comments and interpolation. A reference takes
-/// its value from `outer`, from an earlier line or from `earlier`, in that order.
-///
-/// A file that only `docker stack deploy` accepts is read with [`docker`], and `warn` is called
-/// with the line that Compose rejects.
-pub fn read(
-    text: &str,
-    outer: Lookup<'_>,
-    earlier: Lookup<'_>,
-    warn: impl FnOnce(usize, String),
-) -> Result<Vec<Variable>, ParseError> {
-    let (variables, error) = parse(text, outer, earlier);
-    let unusual = variables.iter().find(|one| !is_compose_name(&one.name));
-    let rejected = match (unusual, &error) {
-        (Some(variable), _) => Some((variable.line, "the name has a special character")),
-        (None, Some((line, interpolate::Error::Syntax(why)))) => Some((*line, *why)),
-        _ => None,
-    };
-    if let Some((line, why)) = rejected
-        && let Some(literal) = docker(text)
-    {
-        let message = format!(
-            "Compose rejects this line ({why}), so all lines are taken literally, as \
-             `docker stack deploy` takes an env_file"
-        );
-        warn(line, message);
-        return Ok(literal);
-    }
-    error.map_or(Ok(variables), |(line, why)| Err((line, why.to_string())))
-}
-
-/// Parses `KEY=value` lines without quoting or interpolation (`format: raw`).
-pub fn raw(text: &str) -> Vec<Variable> {
-    let variable = |(line, text): (usize, &str)| {
+/// Parses `KEY=value` lines without quoting or interpolation, as `format: raw` and
+/// `docker stack deploy` do.
+pub fn raw(text: &str) -> Result<Vec<Variable>, ParseError> {
+    let variable = |(index, (line, text)): (usize, (usize, &str))| {
         let pair = text.split_once('=');
-        Variable {
-            name: pair.map_or(text, |(name, _)| name).to_owned(),
+        let name = pair.map_or(text, |(name, _)| name);
+        if name.is_empty() || name.contains([' ', '\t']) {
+            return Err((line, NOT_A_PAIR.to_owned()));
+        }
+        if index >= VARIABLES_MAX {
+            return Err((line, too_many()));
+        }
+        Ok(Variable {
+            name: name.to_owned(),
             value: pair.map(|(_, value)| value.to_owned()),
             line,
-        }
+            unset: None,
+            substituted: BTreeSet::new(),
+        })
     };
-    flag_values::numbered_lines(text).map(variable).collect()
+    flag_values::numbered_lines(text)
+        .enumerate()
+        .map(variable)
+        .collect()
 }
 
-/// Parses a file as `docker stack deploy` does. Returns `None` if Docker rejects it.
-pub fn docker(text: &str) -> Option<Vec<Variable>> {
-    let is_valid = |one: &Variable| !one.name.is_empty() && !one.name.contains([' ', '\t']);
-    Some(raw(text)).filter(|all| all.len() <= VARIABLES_MAX && all.iter().all(is_valid))
+fn too_many() -> String {
+    format!("the file defines more than {VARIABLES_MAX} variables")
 }
 
 fn is_compose_name(name: &str) -> bool {
@@ -101,12 +85,13 @@ fn is_blank(c: char) -> bool {
     )
 }
 
-/// Returns the variables up to the first error, and that error with its line.
-fn parse(
+/// Parses a file with Compose's rules for quotes, comments and interpolation. A reference takes
+/// its value from `outer`, from an earlier line or from `earlier`, in that order.
+pub fn read(
     text: &str,
     outer: Lookup<'_>,
     earlier: Lookup<'_>,
-) -> (Vec<Variable>, Option<(usize, interpolate::Error)>) {
+) -> Result<Vec<Variable>, ParseError> {
     let mut variables = Vec::new();
     let mut known = BTreeMap::new();
     let (mut rest, mut line, mut bytes) = (text, 1, 0);
@@ -115,30 +100,37 @@ fn parse(
         let start = skip_comments(rest);
         line += lines_between(rest, start);
         if start.is_empty() {
-            return (variables, None);
+            return Ok(variables);
         }
         let lookup = |name: &str| {
             let own = || known.get(name).cloned();
             outer(name).or_else(own).or_else(|| earlier(name))
         };
-        let (name, value, after) = match statement(start, &lookup) {
-            Ok(statement) => statement,
-            Err(error) => return (variables, Some((line, error))),
-        };
+        let mut interpolator = Interpolator::new(&lookup);
+        let (name, value, after) =
+            statement(start, &mut interpolator).map_err(|error| (line, error.to_string()))?;
+        let Interpolator {
+            unset, substituted, ..
+        } = interpolator;
+        let written = start[..start.len() - after.len()].trim_end();
+        let unset = unset.first().map(|unset| Unset::new(name, written, unset));
         bytes += value.as_ref().map_or(0, String::len);
-        let excess = if bytes > VALUES_BYTES_MAX {
-            Some("the values total more than 16 MB after interpolation".to_owned())
-        } else {
-            (variables.len() >= VARIABLES_MAX)
-                .then(|| format!("the file defines more than {VARIABLES_MAX} variables"))
-        };
-        if let Some(message) = excess {
-            let error = interpolate::Error::Rejected(message);
-            return (variables, Some((line, error)));
+        if bytes > VALUES_BYTES_MAX {
+            let message = "the values total more than 16 MB after interpolation";
+            return Err((line, message.to_owned()));
+        }
+        if variables.len() >= VARIABLES_MAX {
+            return Err((line, too_many()));
         }
         known.extend(value.clone().map(|value| (name, value)));
         let name = name.to_owned();
-        variables.push(Variable { name, value, line });
+        variables.push(Variable {
+            name,
+            value,
+            line,
+            unset,
+            substituted,
+        });
         line += lines_between(start, after);
         rest = after;
     }
@@ -157,7 +149,7 @@ fn skip_comments(mut text: &str) -> &str {
 /// Parses the variable at the start of `text`. Returns its name, its value and the remaining text.
 fn statement<'t>(
     text: &'t str,
-    lookup: Lookup<'_>,
+    interpolator: &mut Interpolator<'_>,
 ) -> Result<(&'t str, Option<String>, &'t str), interpolate::Error> {
     let text = match text.strip_prefix("export") {
         Some(after) if after.starts_with(is_blank) => after.trim_start_matches(is_blank),
@@ -165,15 +157,13 @@ fn statement<'t>(
     };
     let (name, rest) = text.split_at(text.find(['=', ':', '\n']).unwrap_or(text.len()));
     let name = name.trim_end();
-    if name.is_empty() || name.contains(|c: char| c.is_whitespace() || "'\"#$".contains(c)) {
-        let message = "a line must be KEY=value, e.g. TZ=UTC";
-        return Err(interpolate::Error::Syntax(message));
+    if name.is_empty() || !is_compose_name(name) {
+        return Err(interpolate::Error::Syntax(NOT_A_PAIR));
     }
     let Some(rest) = rest.strip_prefix(['=', ':']) else {
         return Ok((name, None, rest));
     };
     let rest = rest.trim_start_matches(is_blank);
-    let mut interpolator = Interpolator::new(lookup);
     let (value, after) = if let Some(inside) = rest.strip_prefix('\'') {
         quoted(inside, '\'')?
     } else if let Some(inside) = rest.strip_prefix('"') {
@@ -256,7 +246,7 @@ mod tests {
     }
 
     fn read(text: &str) -> Result<Vec<Variable>, ParseError> {
-        super::read(text, &outer, &|_| None, |_, _| {})
+        super::read(text, &outer, &|_| None)
     }
 
     fn pairs(variables: &[Variable]) -> Vec<(&str, Option<&str>)> {
@@ -279,23 +269,20 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_only_docker_accepts_is_taken_literally() {
-        for (line, name, value) in [
-            ("B=\"open", "B", "\"open"),
-            ("B=pa${ss", "B", "pa${ss"),
-            ("B=\"a\"!b", "B", "\"a\"!b"),
-            ("a/b@c=1", "a/b@c", "1"),
+    fn a_line_that_compose_rejects_is_an_error() {
+        for line in [
+            "B=\"open",
+            "B=pa${ss",
+            "B=\"a\"!b",
+            "a/b@c=1",
+            "=======",
+            ">>>>>>>",
+            "B=${NONE:?}",
         ] {
-            let mut warned = None;
-            let text = format!("A='1'\n{line}\n");
-            let read = super::read(&text, &outer, &|_| None, |line, _| warned = Some(line));
-            assert_eq!(
-                pairs(&read.unwrap()),
-                [("A", Some("'1'")), (name, Some(value))]
-            );
-            assert_eq!(warned, Some(2));
+            let error = read(&format!("A='1'\n{line}\n")).unwrap_err();
+            assert_eq!(error.0, 2, "{line}");
         }
-        assert!(read("A=${NONE:?}").is_err());
+        assert_eq!(raw("A=1\nrotated in January").unwrap_err().0, 2);
     }
 
     #[test]
@@ -327,7 +314,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            pairs(&raw("#c\nA='1' # x\nB\n")),
+            pairs(&raw("#c\nA='1' # x\nB\n").unwrap()),
             [("A", Some("'1' # x")), ("B", None)]
         );
     }

@@ -6,6 +6,7 @@ use super::context::Location;
 use super::dotenv::{self, Variable};
 use super::fields::{Field, Fields};
 use super::interpolate::{Interpolator, Lookup};
+use super::read_error::ReadError;
 
 /// Variables by name. A variable without a value is removed from the image's environment.
 pub type Environment = BTreeMap<String, Option<String>>;
@@ -170,7 +171,7 @@ impl<'a> File<'a> {
             return;
         };
         if self.format == Format::Unspecified
-            && let Some(literal) = dotenv::docker(&text)
+            && let Ok(literal) = dotenv::raw(&text)
         {
             let literal = by_name(&literal);
             let own = by_name(&variables);
@@ -185,7 +186,17 @@ impl<'a> File<'a> {
                 compare(variable, loses_text, location);
             }
         }
-        for Variable { name, value, .. } in variables {
+        for Variable {
+            name,
+            value,
+            line,
+            substituted,
+            ..
+        } in variables
+        {
+            for part in &substituted {
+                context.warn_if_incomplete(scope, Location::new(source, line), "", part);
+            }
             let inherited = || context.inherit(self.path.node.location, &self.path.key, &name);
             if let Some(value) = value.or_else(inherited)
                 && let Some(value) = context.counted(self.path.node.location, value)
@@ -200,17 +211,17 @@ impl<'a> File<'a> {
         let (field, context) = (&self.path, self.path.context);
         let path = context.path(field.node.location, field.text()?);
         let path = path.map_err(|message| field.problem(message)).ok()?;
-        let problem = match context.read_text(&path) {
-            Ok(Some(decoded)) => {
-                let source = context.source(&path, &path, 0);
-                return Some((dotenv::checked(context, source, decoded), source));
+        let decoded = match context.read_text(&path) {
+            Ok(decoded) => decoded,
+            Err(ReadError::Missing | ReadError::Dangling) if !self.is_required => return None,
+            Err(error) => {
+                field.problem(format!("the file {} {error}", context.shown_path(&path)));
+                return None;
             }
-            Ok(None) if self.is_required => "does not exist".to_owned(),
-            Ok(None) => return None,
-            Err(message) => message,
         };
-        field.problem(format!("the file {} {problem}", context.shown_path(&path)));
-        None
+        let source = context.source(&path, &path, 0);
+        let text = dotenv::text(decoded).map_err(|error| self.report(source, error));
+        Some((text.ok()?, source))
     }
 
     fn parse(
@@ -220,17 +231,21 @@ impl<'a> File<'a> {
         outer: Lookup<'_>,
         earlier: Lookup<'_>,
     ) -> Option<Vec<Variable>> {
-        if self.format == Format::Raw {
-            return Some(dotenv::raw(text));
-        }
-        let context = self.path.context;
-        let warn = |line, message| context.warn(Location::new(source, line), "", message);
-        let read = dotenv::read(text, outer, earlier, warn);
-        read.map_err(|(line, message)| {
-            let location = context.shown(Location::new(source, line));
-            self.path.problem(format!("{location}: {message}"));
-        })
-        .ok()
+        let read = match self.format {
+            Format::Raw => dotenv::raw(text),
+            _ => dotenv::read(text, outer, earlier).map_err(|(line, mut message)| {
+                if dotenv::raw(text).is_ok() {
+                    message += "; to take all values literally, as `docker stack deploy` does, give the file as {path: FILE, format: raw}";
+                }
+                (line, message)
+            }),
+        };
+        read.map_err(|error| self.report(source, error)).ok()
+    }
+
+    fn report(&self, source: u32, (line, message): dotenv::ParseError) {
+        let location = self.path.context.shown(Location::new(source, line));
+        self.path.problem(format!("{location}: {message}"));
     }
 }
 

@@ -203,18 +203,30 @@ impl<'a> Field<'a> {
         self.read("must be a number of CPUs, e.g. 0.5", parse_cpus)
     }
 
-    /// Parses a file mode, and warns about a decimal one that was probably meant to be octal.
+    /// Parses a file mode, and rejects a decimal one that was probably meant to be octal.
     pub fn mode(&self) -> Option<u32> {
         let is_quoted = matches!(self.node.value, Value::Text { is_quoted, .. } if is_quoted);
         let parse = |text: &str| mode::parse(text, is_quoted).ok_or(());
         let mode = self.read("must be a file mode up to 07777, e.g. 0440", parse)?;
         let text = self.node.text()?.trim();
         if !is_quoted && mode::looks_octal(text) {
-            self.warn(format!(
-                "{text} is decimal and means the mode 0{mode:o}: write 0{text} for an octal mode"
+            self.problem(format!(
+                "{text} is decimal in YAML: write 0{text} for that octal mode, or 0{mode:o} for the mode that Docker gives it"
             ));
         }
         Some(mode)
+    }
+
+    /// Reads the file at `path`, which this value names, and reports it if that fails.
+    pub fn read_file(&self, path: &str) -> Option<Vec<u8>> {
+        let read = self
+            .context
+            .path(self.node.location, path)
+            .and_then(|path| {
+                let data = self.context.read(&path);
+                data.map_err(|error| format!("the file {} {error}", self.context.shown_path(&path)))
+            });
+        read.map_err(|message| self.problem(message)).ok()
     }
 
     /// Parses one of the given keywords into its associated value.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use swarm_flag_values as flag_values;
+use swarm_flag_values::{self as flag_values, Decoded};
 use swarm_proto::host::{SecurityOption, is_device_access};
 use swarm_proto::log_driver::{self, LogError};
 use swarm_proto::v1::{CpuMemoryOptions, HostDevice, HostOptions, LogDriver, Ulimit};
@@ -22,7 +22,7 @@ pub fn host(service: &Fields<'_>) -> HostOptions {
         Some(score)
     });
     let size = service.non_empty("shm_size");
-    let size = size.and_then(|field| field.or_ignore(Field::size));
+    let size = size.and_then(|field| field.size());
     let devices = service.items("devices");
     let domain = service.non_empty("domainname").and_then(|field| {
         field.or_ignore(|field| field.validated(|name| text::domain("domain name", name)))
@@ -31,9 +31,7 @@ pub fn host(service: &Fields<'_>) -> HostOptions {
         .keyword("cgroup", &HOST_OR_PRIVATE)
         .map(str::to_owned);
     let uts = service.keyword("uts", &[HOST]);
-    // The values of these keys that exist here all select the default.
-    namespace(service, "userns_mode", &[HOST]);
-    namespace(service, "isolation", &[("default", "")]);
+    check_isolation(service);
     let limits = limits(service);
     HostOptions {
         privileged: service.boolean("privileged"),
@@ -43,7 +41,7 @@ pub fn host(service: &Fields<'_>) -> HostOptions {
             .collect(),
         device_cgroup_rules: service.texts("device_cgroup_rules"),
         pid_mode: namespace(service, "pid", &[HOST]),
-        ipc_mode: namespace(service, "ipc", &HOST_OR_PRIVATE),
+        ipc_mode: ipc(service),
         uts_mode: uts.unwrap_or_default().to_owned(),
         cgroupns_mode: cgroup
             .unwrap_or_else(|| namespace(service, "cgroupns_mode", &HOST_OR_PRIVATE)),
@@ -59,7 +57,39 @@ pub fn host(service: &Fields<'_>) -> HostOptions {
     }
 }
 
-/// Reads a namespace mode. A value other than `words` is ignored, as by `docker stack deploy`.
+/// Rejects the kinds of isolation that containers cannot have.
+fn check_isolation(service: &Fields<'_>) {
+    let other = |key, accepted: &[&str]| {
+        let field = service.non_empty(key)?;
+        (!accepted.contains(&field.text()?)).then_some(field)
+    };
+    if let Some(field) = other("userns_mode", &["host"]) {
+        field.problem(
+            "is not supported: containers have no user namespace; remove this key, and set `user` to run without root",
+        );
+    }
+    if let Some(field) = other("isolation", &["default", "process"]) {
+        field.problem(
+            "is not supported: containers are isolated only as processes; remove this key",
+        );
+    }
+}
+
+/// Reads `ipc`. A mode that shares the namespace with other containers is ignored.
+fn ipc(service: &Fields<'_>) -> String {
+    let Some(field) = service.non_empty("ipc") else {
+        return String::new();
+    };
+    let kind = field.node.text().and_then(|text| text.split(':').next());
+    if matches!(kind, Some("shareable" | "service" | "container")) {
+        field.ignore("a task cannot share its IPC namespace with another container");
+        return String::new();
+    }
+    let mode = field.keyword(&[HOST, ("private", ""), ("none", "none")]);
+    mode.unwrap_or_default().to_owned()
+}
+
+/// Reads a namespace mode. A value other than `words` is ignored, which leaves the namespace private.
 fn namespace(service: &Fields<'_>, key: &str, words: &[(&str, &str)]) -> String {
     let mode = service.non_empty(key);
     let mode = mode.and_then(|field| field.or_ignore(|field| field.keyword(words)));
@@ -156,24 +186,53 @@ fn sysctls(service: &Fields<'_>) -> BTreeMap<String, String> {
 }
 
 fn security(service: &Fields<'_>) -> Vec<String> {
-    let option = |field: &Field<'_>| {
-        let text = field.validated(|text| text::line("security option", text))?;
-        match SecurityOption::parse(&text) {
-            Some(SecurityOption::SeccompProfile(_)) => field.problem(
-                "services cannot have a custom seccomp profile, so the default profile applies",
-            ),
-            Some(_) => {}
-            None => field.invalid(
-                "must be a supported security option, e.g. no-new-privileges:true or seccomp=unconfined",
-            ),
-        }
-        Some(text)
-    };
     let fields = service.items("security_opt");
-    fields
-        .iter()
-        .filter_map(|field| field.or_ignore(option))
-        .collect()
+    let given = fields.iter().filter(|field| field.node.text() != Some(""));
+    given.filter_map(security_option).collect()
+}
+
+fn security_option(field: &Field<'_>) -> Option<String> {
+    let text = field.text()?;
+    let option = match SecurityOption::parse(text) {
+        Some(SecurityOption::SeccompProfile(profile)) => seccomp(field, profile)?,
+        Some(label @ SecurityOption::Label(_)) if label.may_confine() => {
+            field.problem(
+                "cannot be applied, because containers get no SELinux labels: remove it to run without the label",
+            );
+            return None;
+        }
+        Some(_) => text.to_owned(),
+        None => {
+            field.invalid(
+                "must be a supported security option, e.g. no-new-privileges:true or seccomp=profile.json",
+            );
+            return None;
+        }
+    };
+    field.check(validate::security_option_text(&option));
+    Some(option)
+}
+
+/// Returns the path in the security option "seccomp=FILE".
+pub fn seccomp_file(option: &str) -> Option<&str> {
+    match SecurityOption::parse(option)? {
+        SecurityOption::SeccompProfile(path) if !path.trim_start().starts_with('{') => Some(path),
+        _ => None,
+    }
+}
+
+/// Returns the option for a seccomp profile, which `field` gives as a path or as JSON.
+fn seccomp(field: &Field<'_>, profile: &str) -> Option<String> {
+    let json = match seccomp_file(field.text()?) {
+        Some(path) => Decoded::new(&field.read_file(path)?).text,
+        None => profile.to_owned(),
+    };
+    let option = flag_values::seccomp_option(&json);
+    let report =
+        |error| field.problem(format!("the seccomp profile is not a JSON object: {error}"));
+    field
+        .context
+        .counted(field.node.location, option.map_err(report).ok()?)
 }
 
 fn ulimits(service: &Fields<'_>) -> Vec<Ulimit> {

@@ -35,8 +35,10 @@ const UNCLOSED: Error = Error::Syntax("`${` needs a closing `}`, e.g. ${TAG:-lat
 /// Substitutes variables in strings, as Compose does.
 pub struct Interpolator<'a> {
     variable: Lookup<'a>,
-    /// Variables whose value was used.
+    /// Variables whose value was used, if only to choose between alternatives.
     pub used: BTreeSet<String>,
+    /// Variables whose value is a part of the result.
+    pub substituted: BTreeSet<String>,
     /// Variables that are not set and have no default.
     pub unset: BTreeSet<String>,
 }
@@ -46,6 +48,7 @@ impl<'a> Interpolator<'a> {
         Self {
             variable,
             used: BTreeSet::new(),
+            substituted: BTreeSet::new(),
             unset: BTreeSet::new(),
         }
     }
@@ -85,10 +88,12 @@ impl<'a> Interpolator<'a> {
     }
 
     fn plain(&mut self, name: &str) -> String {
-        self.lookup(name).unwrap_or_else(|| {
+        let Some(value) = self.lookup(name) else {
             self.unset.insert(name.to_owned());
-            String::new()
-        })
+            return String::new();
+        };
+        self.substituted.insert(name.to_owned());
+        value
     }
 
     /// Expands the expression that follows `${`. Also returns the text after its closing brace.
@@ -121,7 +126,11 @@ impl<'a> Interpolator<'a> {
                     },
                 ));
             }
-            (_, value) => value.unwrap_or_default(),
+            (_, Some(value)) => {
+                self.substituted.insert(name.to_owned());
+                value
+            }
+            (_, None) => String::new(),
         };
         Ok((value, &rest[end + 1..]))
     }

@@ -85,8 +85,7 @@ pub const SUPPORTED: [&str; 75] = [
 const CLIENT_ONLY: [&str; 2] = ["attach", "develop"];
 
 /// Keys that are ignored with a warning, each with the reason.
-const IGNORED: [(&str, &str); 6] = [
-    ("cgroup_parent", "containers use a fixed cgroup parent"),
+const IGNORED: [(&str, &str); 5] = [
     ("credential_spec", "credential specs apply only to Windows"),
     ("expose", "all ports are reachable within a network"),
     (
@@ -101,10 +100,14 @@ const IGNORED: [(&str, &str); 6] = [
 ];
 
 /// Keys that are rejected with an error, each with a hint on what to use instead.
-const UNSUPPORTED: [(&str, &str); 11] = [
+const UNSUPPORTED: [(&str, &str); 12] = [
     (
         "annotations",
         "containers cannot have annotations: use `labels`",
+    ),
+    (
+        "cgroup_parent",
+        "the limits of that cgroup would not apply: remove this key, and set them in `deploy.resources.limits`",
     ),
     ("cpu_count", "this key applies only to Windows: use `cpus`"),
     (

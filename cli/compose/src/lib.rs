@@ -29,10 +29,13 @@ mod places;
 mod ports;
 mod privileges;
 mod project;
+mod read_error;
 mod references;
 mod render;
 mod routes;
 mod service;
+mod unset;
+mod unset_restrictions;
 mod variables;
 mod write;
 mod yaml;
@@ -47,15 +50,17 @@ use std::path::{Path, PathBuf};
 
 pub use build::Build;
 use context::Context;
-pub use context::{FILE_MAX, Problem};
+pub use context::{FILE_MAX, Origin, Problem};
 pub use discovery::{Discovered, discover};
 use fields::{Field, Fields};
+pub use objects::ExternalNetwork;
 use objects::{File, Objects};
 pub use places::Places;
 pub use privileges::restrict;
+pub use read_error::DanglingLink;
 use swarm_proto::names::is_stack_name;
 use swarm_proto::template::is_plain;
-use swarm_proto::v1::{FileSpec, NetworkSpec, ObjectKind, ServiceSpec};
+use swarm_proto::v1::{FileSpec, NetworkSpec, ObjectKind, ServiceSpec, StackObject};
 
 /// The files, variables and options from which a stack is loaded.
 pub struct Input<'a> {
@@ -71,7 +76,7 @@ pub struct Input<'a> {
     /// Profiles to enable in addition to those in COMPOSE_PROFILES; "*" enables all.
     pub profiles: &'a [String],
     /// Reads the file at an absolute path, or standard input for "-". The function must limit how
-    /// much it reads, since a pipe or device may never end.
+    /// much it reads, since a pipe or device may never end. A file may be read twice.
     pub read: &'a dyn Fn(&Path) -> io::Result<Vec<u8>>,
 }
 
@@ -88,8 +93,12 @@ pub struct Stack {
     pub services: Vec<ServiceSpec>,
     /// The images to build, by the name of their service.
     pub builds: BTreeMap<String, Build>,
-    /// External networks, each with the error to report if it does not exist.
-    pub external: Vec<(String, Problem)>,
+    /// The objects that only profiles which are not enabled declare. They must not be pruned.
+    pub disabled: Vec<StackObject>,
+    /// The files that were read.
+    pub origin: Origin,
+    /// The external networks, by name.
+    pub external: Vec<(String, ExternalNetwork)>,
     /// Names of the external volumes that the services mount, except templates.
     pub external_volumes: BTreeSet<String>,
     /// Where the objects and their keys are written, for errors that are found after loading.
@@ -117,6 +126,7 @@ pub fn load(name: &str, input: &Input<'_>) -> Result<Stack, Vec<Problem>> {
     let stack = model.map(|model| stack(&Field::new(&context, &model, "")));
     match stack.filter(|_| !context.has_problems()) {
         Some(stack) => Ok(Stack {
+            origin: context.origin(),
             local_binds: context.local_binds(),
             warnings: context.warnings(),
             ..stack
@@ -240,6 +250,7 @@ fn stack(model: &Field<'_>) -> Stack {
     let services: Vec<ServiceSpec> = services.into_values().map(|pending| pending.spec).collect();
     let secrets = files("secrets", &objects.secrets, &services, &inactive);
     let configs = files("configs", &objects.configs, &services, &inactive);
+    let disabled = disabled_objects(&objects, &inactive, &networks, [&secrets, &configs]);
     let mounted: BTreeSet<&str> = services.iter().flat_map(mount_sources).collect();
     let external_volumes = objects
         .volumes
@@ -253,15 +264,19 @@ fn stack(model: &Field<'_>) -> Stack {
     let used = used.filter(|(short, _)| networks.contains(short));
     let networks = used.filter_map(|(_, network)| match network.spec {
         Ok(spec) => Some(spec),
-        Err(_) if objects::PREDEFINED.contains(&network.name.as_str()) => None,
-        Err(missing) => {
-            external.push((network.name, missing));
+        Err(ExternalNetwork {
+            not_internal: None, ..
+        }) if objects::PREDEFINED.contains(&network.name.as_str()) => None,
+        Err(errors) => {
+            external.push((network.name, errors));
             None
         }
     });
     Stack {
         builds: build::builds(model.field.context.stack, &enabled, &inactive),
         networks: networks.collect(),
+        disabled,
+        origin: Origin::default(),
         external,
         external_volumes,
         secrets,
@@ -271,6 +286,37 @@ fn stack(model: &Field<'_>) -> Stack {
         local_binds: Vec::new(),
         warnings: Vec::new(),
     }
+}
+
+/// Returns the `inactive` services, and the objects that are declared for them alone. `networks` and
+/// `files` are what the enabled services need.
+fn disabled_objects(
+    objects: &Objects<'_>,
+    inactive: &BTreeMap<String, Fields<'_>>,
+    networks: &BTreeSet<String>,
+    [secrets, configs]: [&[FileSpec]; 2],
+) -> Vec<StackObject> {
+    let mut all = BTreeSet::new();
+    for (short, service) in inactive {
+        let stack = service.field.context.stack;
+        all.insert((ObjectKind::Service, format!("{stack}_{short}")));
+        let own = attachments::network_names(service).into_iter();
+        let own = own.filter(|short| !networks.contains(*short));
+        let own = own.filter_map(|short| objects.networks.get(short));
+        all.extend(own.map(|network| (ObjectKind::Network, network.name.clone())));
+    }
+    for (declared, deployed) in [(&objects.secrets, secrets), (&objects.configs, configs)] {
+        let is_disabled = |file: &&File<'_>| {
+            !file.is_external && deployed.iter().all(|spec| spec.name() != file.name)
+        };
+        let files = declared.values().filter(is_disabled);
+        all.extend(files.map(|file| (file.kind, file.name.clone())));
+    }
+    let object = |(kind, name): (ObjectKind, String)| StackObject {
+        kind: kind.into(),
+        name,
+    };
+    all.into_iter().map(object).collect()
 }
 
 /// Reports the top-level keys that are obsolete or not supported.

@@ -43,10 +43,19 @@ pub fn mounts(service: &Fields<'_>, volumes: &Volumes) -> Vec<Mount> {
         all.extend(mount.map(|mount| checked(&field, mount)));
     }
     let tmpfs_fields = service.get("tmpfs").map(|field| field.one_or_more());
-    for field in tmpfs_fields.unwrap_or_default() {
-        let mount = tmpfs(&field);
-        all.extend(field.or_ignore(|field| Some(checked(field, mount?))));
+    let mut tmpfs_mounts: Vec<(&Field<'_>, Mount)> = Vec::new();
+    for field in tmpfs_fields.iter().flatten() {
+        if let Some(mount) = tmpfs(field) {
+            // As in Compose, the last entry for a path applies.
+            tmpfs_mounts.retain(|(_, earlier)| earlier.target != mount.target);
+            tmpfs_mounts.push((field, mount));
+        }
     }
+    all.extend(
+        tmpfs_mounts
+            .into_iter()
+            .map(|(field, mount)| checked(field, mount)),
+    );
     if service.boolean("use_api_socket") && !targets.contains(Path::new(API_SOCKET)) {
         all.push(Mount {
             r#type: MountType::Bind.into(),
@@ -83,9 +92,11 @@ fn short(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
     for option in options.split(',') {
         // Of "ro" and "rw", the last one applies.
         mount.read_only &= option != "rw";
-        if mount.apply_options(option).is_err() {
-            field.warn(format!(
-                "the unknown option {option:?} is ignored: valid options include ro, rw, nocopy and rslave"
+        if option == "U" {
+            field.warn("Podman's option \"U\" is ignored: the source keeps its owner");
+        } else if mount.apply_options(option).is_err() {
+            field.problem(format!(
+                "the option {option:?} cannot be applied: remove it, or use ro, rw, nocopy or a propagation such as rslave"
             ));
         }
     }
@@ -178,7 +189,7 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
     mount.read_only = fields.boolean("read_only");
     match MountConsistency::parse(&fields.text("consistency")) {
         Ok(parsed) => (mount.shared, mount.consistency) = parsed,
-        Err(error) => field.warn(format!("ignoring the {error}")),
+        Err(error) => field.problem(error),
     }
     for &(key, of) in MountType::WORDS {
         let Some(options) = fields.get(key).filter(|field| !field.is_empty_or_false()) else {
@@ -198,8 +209,7 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
 fn options(field: &Field<'_>, kind: MountType, mount: &mut Mount) {
     match kind {
         MountType::Bind => {
-            let fields =
-                field.open_map(&["create_host_path", "propagation", "recursive", "selinux"]);
+            let fields = field.map(&["create_host_path", "propagation", "recursive", "selinux"]);
             mount.create_source = fields.boolean("create_host_path");
             if let Some(given) = fields.non_empty("propagation") {
                 let words = PROPAGATIONS.map(|word| (word, word));
@@ -211,13 +221,13 @@ fn options(field: &Field<'_>, kind: MountType, mount: &mut Mount) {
             }
         }
         MountType::Volume => {
-            let fields = field.open_map(&["labels", "nocopy", "subpath"]);
+            let fields = field.map(&["labels", "nocopy", "subpath"]);
             mount.volume_labels.extend(fields.labels("labels"));
             mount.no_copy = fields.boolean("nocopy");
             mount.sub_path = fields.text("subpath");
         }
         MountType::Tmpfs => {
-            let fields = field.open_map(&["mode", "size"]);
+            let fields = field.map(&["mode", "size"]);
             let size = fields.get("size").and_then(|size| size.size());
             mount.tmpfs_size_bytes = size.unwrap_or_default();
             let mode = fields.get("mode").and_then(|mode| mode.mode());
@@ -226,16 +236,16 @@ fn options(field: &Field<'_>, kind: MountType, mount: &mut Mount) {
     }
 }
 
-/// Reads a `tmpfs` entry: "/run" or "/run:size=64m,mode=1777". Ignores invalid options.
+/// Reads a `tmpfs` entry: "/run" or "/run:size=64m,mode=1777".
 fn tmpfs(field: &Field<'_>) -> Option<Mount> {
-    let text = field.text()?;
+    let text = field.text().filter(|text| !text.is_empty())?;
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     let is_valid = |option: &&str| {
         let alone = Mount::tmpfs("/tmp", option);
         let is_valid = alone.is_ok_and(|mount| validate::container::mount(&mount).is_ok());
         if !is_valid {
-            field.warn(format!(
-                "the invalid option {option:?} is ignored: valid options include size=64m, mode=1777, uid=1000 and exec"
+            field.problem(format!(
+                "the option {option:?} is invalid: valid options include size=64m, mode=1777, uid=1000 and exec"
             ));
         }
         is_valid

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use ipnet::IpNet;
 use swarm_proto::network::option;
 use swarm_proto::v1::{IpamOptions, IpamPool, NetworkSpec};
+use swarm_proto::validate::network_option;
 
 use super::fields::{Field, Fields};
 
@@ -23,6 +24,14 @@ pub fn spec(network: &Fields<'_>) -> NetworkSpec {
         .map_or(OVERLAY, |field| driver(&field));
     let is_bridge = network.text("driver") == "bridge";
     let ipv6 = network.boolean("enable_ipv6");
+    for pair in network.get("driver_opts").iter().flat_map(Field::pairs) {
+        let value = pair.value.as_deref().unwrap_or_default();
+        if network_option::of_cluster_network(&pair.name, value).is_err() {
+            pair.field.problem(
+                "restricts traffic, and cannot be applied to a cluster network: remove it; for the same effect, use `internal: true`, rules in the option `swarm.allow`, or addresses in `ports`",
+            );
+        }
+    }
     NetworkSpec {
         driver: driver.to_owned(),
         driver_opts: match network.get("driver_opts") {
@@ -35,6 +44,25 @@ pub fn spec(network: &Fields<'_>) -> NetworkSpec {
         attachable: network.boolean("attachable"),
         ipam: network.get("ipam").map(|field| ipam(&field, ipv6)),
         ..NetworkSpec::default()
+    }
+}
+
+/// Rejects the driver options of an external network that are meant to restrict its traffic.
+pub fn check_external(network: &Fields<'_>) {
+    for pair in network.get("driver_opts").iter().flat_map(Field::pairs) {
+        let (name, value) = (
+            pair.name.as_str(),
+            pair.value.as_deref().unwrap_or_default(),
+        );
+        let encrypts = name == option::ENCRYPTED && !matches!(value, "false" | "0");
+        if encrypts
+            || name == option::ALLOW
+            || network_option::of_cluster_network(name, value).is_err()
+        {
+            pair.field.problem(
+                "cannot be applied to an external network, which is used as it exists: set it on that network, and remove it here",
+            );
+        }
     }
 }
 

@@ -1,23 +1,25 @@
 //! Converts the top-level `networks`, `volumes`, `secrets` and `configs` into names and specs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::host::{HOST_NETWORK, NO_NETWORK};
 use swarm_proto::names::{is_container_name, is_file_name, is_service_name};
 use swarm_proto::template;
 use swarm_proto::v1::{Annotations, FileSpec, NetworkSpec, ObjectKind};
 
 use super::context::{Context, Problem};
 use super::fields::{Field, Fields};
+use super::is_enabled;
 use super::network_options;
 use super::places::Places;
+use super::unset_restrictions;
 use super::yaml::{Node, Value};
 
-/// The predefined network that shares the node's network namespace.
-pub const HOST: &str = "host";
+/// The predefined network of the tasks that are on no cluster network.
+pub const BRIDGE: &str = "bridge";
 /// The predefined networks that services can use. They exist on every node.
-pub const PREDEFINED: [&str; 2] = ["bridge", HOST];
+pub const PREDEFINED: [&str; 3] = [BRIDGE, HOST_NETWORK, NO_NETWORK];
 /// The network of the services that name none.
 pub const DEFAULT: &str = "default";
 const NETWORK_KEYS: [&str; 10] = [
@@ -41,6 +43,7 @@ const CONFIG_MAX: usize = 1000 << 10;
 /// The top-level objects, keyed by their names in the Compose file.
 pub struct Objects<'a> {
     pub networks: BTreeMap<String, Network>,
+    /// Only those that a service of an enabled profile mounts.
     pub volumes: BTreeMap<String, Volume>,
     pub secrets: BTreeMap<String, File<'a>>,
     pub configs: BTreeMap<String, File<'a>>,
@@ -48,8 +51,17 @@ pub struct Objects<'a> {
 
 pub struct Network {
     pub name: String,
-    /// `Err` for an external network, holding the error to report if it does not exist.
-    pub spec: Result<NetworkSpec, Problem>,
+    /// `Err` for an external network.
+    pub spec: Result<NetworkSpec, ExternalNetwork>,
+}
+
+/// The errors to report about an external network, once the cluster's networks are known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExternalNetwork {
+    /// The error if it does not exist.
+    pub missing: Problem,
+    /// The error if it is not internal, for a network that the file declares as internal.
+    pub not_internal: Option<Problem>,
 }
 
 #[derive(Clone, Default)]
@@ -64,7 +76,7 @@ pub struct Volume {
 pub struct File<'a> {
     pub name: String,
     pub kind: ObjectKind,
-    is_external: bool,
+    pub is_external: bool,
     fields: Fields<'a>,
 }
 
@@ -88,9 +100,15 @@ impl<'a> Objects<'a> {
                 name,
             }
         });
+        let mounted: BTreeSet<&str> = section("services")
+            .filter(|(_, service)| is_enabled(&service.unchecked()))
+            .flat_map(|(_, service)| named_in(service.node, "volumes"))
+            .collect();
         Self {
             networks,
             volumes: used(model, "volumes", &VOLUME_KEYS)
+                .filter(|(short, _)| mounted.contains(short))
+                .inspect(|(_, fields)| unset_restrictions::report_volume(fields))
                 .map(|(short, fields)| (short.to_owned(), volume(short, &fields)))
                 .collect(),
             secrets: section("secrets").map(file(ObjectKind::Secret)).collect(),
@@ -170,7 +188,7 @@ fn naming(short: &str, fields: &Fields<'_>) -> (String, bool) {
     let name = name.or(old_name.filter(|name| !name.is_empty()));
     if is_external {
         for (key, field) in fields.given() {
-            if !matches!(key, "external" | "name") {
+            if !matches!(key, "external" | "internal" | "name") {
                 field.ignore("an external object is used as it exists");
             }
         }
@@ -210,18 +228,28 @@ fn overlay(context: &Context<'_>, name: &str) -> NetworkSpec {
 fn network(short: &str, fields: &Fields<'_>) -> Network {
     let field = &fields.field;
     let (name, is_external) = naming(short, fields);
-    if name == "none" || (!is_external && PREDEFINED.contains(&name.as_str())) {
+    if !is_external && PREDEFINED.contains(&name.as_str()) {
         field.problem(format!(
-            "services cannot use the predefined network {name}: use an overlay network, or the external network host"
+            "the predefined network {name} cannot be created: choose another name, or add `external: true`"
         ));
     }
     if is_external {
         let missing = field.place(format!(
             "the external network {name} does not exist: create it first with `swarm network create {name}`"
         ));
+        network_options::check_external(fields);
+        let internal = fields
+            .get("internal")
+            .filter(|it| it.boolean() == Some(true));
+        let not_internal = internal.map(|field| field.place(format!(
+            "the external network {name} is not internal: create it again with `swarm network create --internal {name}`, or remove this key"
+        )));
         return Network {
             name,
-            spec: Err(missing),
+            spec: Err(ExternalNetwork {
+                missing,
+                not_internal,
+            }),
         };
     }
     check_name(field, &name, is_service_name(&name), NAME_RULE);
@@ -367,8 +395,14 @@ impl File<'_> {
             return Some((content, data));
         }
         if let Some(variable) = self.fields.get("environment") {
-            let value =
-                context.variable(context.scope_of(variable.node.location), variable.text()?);
+            let scope = context.scope_of(variable.node.location);
+            let name = variable.text()?;
+            if let Some(incomplete) = context.incomplete_variable(scope, name) {
+                variable.problem(format!(
+                    "{incomplete}: set that variable, or give it a default, as in ${{NAME:-VALUE}}"
+                ));
+            }
+            let value = context.variable(scope, name);
             if value.is_none() {
                 variable.invalid("must name a variable that is set");
             }
@@ -376,21 +410,7 @@ impl File<'_> {
             return Some((variable, value.into()));
         }
         let file = self.fields.get("file")?;
-        let path = context.path(file.node.location, file.text()?);
-        let read = |path: &Path| match context.read(path) {
-            Ok(Some(data)) => Ok(data),
-            Ok(None) => Err(format!(
-                "the file {} does not exist",
-                context.shown_path(path)
-            )),
-            Err(message) => Err(format!("the file {} {message}", context.shown_path(path))),
-        };
-        match path.and_then(|path| read(&path)) {
-            Ok(data) => Some((file, data)),
-            Err(message) => {
-                file.problem(message);
-                None
-            }
-        }
+        let data = file.read_file(file.text()?)?;
+        Some((file, data))
     }
 }

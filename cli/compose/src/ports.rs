@@ -3,16 +3,45 @@
 use std::collections::BTreeMap;
 
 use swarm_flag_values as flag_values;
+use swarm_proto::host::{HOST_NETWORK, HOST_PORT_ADDRESS, NO_NETWORK};
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{PortConfig, PublishMode};
 
 use super::fields::{Field, Fields};
+use super::yaml::Node;
 
 /// The host address that restricts a port to IPv4.
 const ANY_IPV4: &str = "0.0.0.0";
 
-/// Returns the published ports. A duplicate replaces the earlier entry.
-pub fn ports(service: &Fields<'_>) -> Vec<PortConfig> {
+/// Returns the ports that a service with this network mode publishes.
+pub fn ports(service: &Fields<'_>, network_mode: &str) -> Vec<PortConfig> {
+    let Some(given) = service.get("ports").filter(|it| !it.is_empty_or_false()) else {
+        return Vec::new();
+    };
+    match network_mode {
+        HOST_NETWORK if given.items().iter().any(has_address) => given.problem(HOST_PORT_ADDRESS),
+        HOST_NETWORK => {
+            given.ignore("a service with host networking listens directly on its nodes' ports");
+        }
+        NO_NETWORK => {
+            given.problem("a service with `network_mode: none` cannot publish ports: remove one of the two keys");
+        }
+        _ => return published_ports(service),
+    }
+    Vec::new()
+}
+
+/// Returns whether an entry, which need not be valid, restricts its port to one address.
+fn has_address(entry: &Field<'_>) -> bool {
+    let address = match entry.node.text() {
+        Some(text) => text.rsplitn(3, ':').nth(2),
+        None => entry.node.get("host_ip").and_then(Node::text),
+    };
+    address.is_some_and(|it| !matches!(it.trim(), "" | ANY_IPV4 | "::" | "[::]"))
+}
+
+/// Reads the entries. A duplicate replaces the earlier entry.
+fn published_ports(service: &Fields<'_>) -> Vec<PortConfig> {
     let mut all: Vec<PortConfig> = Vec::new();
     let identity = |port: &PortConfig| {
         let numbers = (port.target_port, port.published_port, port.protocol);

@@ -1,10 +1,12 @@
 //! Applies the cluster's policy to the host options that `docker stack deploy` ignores.
 //!
 //! Under Docker, a file with `privileged: true` runs without the privilege. Here the key takes
-//! effect if the cluster allows it; otherwise it is dropped, so that the file runs as it did.
+//! effect if the cluster allows it; otherwise it is dropped, so that the file runs as it did. A
+//! security profile is never dropped: the managers reject it if the cluster does not allow it.
 
 use std::mem::take;
 
+use swarm_proto::host::{HOST_NETWORK, SecurityOption};
 use swarm_proto::privileges::needed;
 use swarm_proto::v1::{HostOptions, ServiceSpec};
 
@@ -33,6 +35,7 @@ const KEYS: [(&str, Extract); 6] = [
                 ..HostOptions::default()
             };
             needed(&alone).is_empty()
+                || SecurityOption::parse(option).is_some_and(SecurityOption::may_confine)
         });
     }),
 ];
@@ -65,7 +68,7 @@ pub fn restrict(
         }
         let denied: Vec<&str> = needed(&own).into_iter().filter(is_denied).collect();
         if denied.is_empty() {
-            applied.extend((own != HostOptions::default()).then_some(key));
+            applied.extend((!needed(&own).is_empty()).then_some(key));
             continue;
         }
         host = rest;
@@ -78,7 +81,7 @@ pub fn restrict(
             ..place.clone()
         });
     }
-    if host.network_mode == "host" && place("network_mode").is_some() {
+    if host.network_mode == HOST_NETWORK && place("network_mode").is_some() {
         applied.push("network_mode");
     }
     warnings.extend(applied.into_iter().filter_map(place).map(|place| Problem {

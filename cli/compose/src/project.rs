@@ -10,6 +10,7 @@ use super::context::{Context, Location, clean};
 use super::docker_stack;
 use super::fields::Field;
 use super::merge::{self, Kind};
+use super::read_error::ReadError;
 use super::variables::{self, Substitution};
 use super::yaml::{self, Map, Node, Value};
 
@@ -118,8 +119,8 @@ impl Reader<'_> {
     /// Returns the documents of a file: at least one, and each a map.
     fn parse(&self, path: &Path, source: u32) -> Result<Vec<Node>, yaml::ParseError> {
         let read = self.context.read_text(path);
-        let decoded = read.map_err(|message| (0, format!("this file {message}")))?;
-        let decoded = decoded.ok_or_else(|| (0, "this file does not exist".to_owned()))?;
+        let decoded = read.map_err(|error| (0, format!("this file {error}")))?;
+        self.context.note_merged(path);
         if let Some(line) = decoded.invalid_line {
             let message = "this line is not valid UTF-8: save the file as UTF-8";
             return Err((Location::new(source, line).line, message.to_owned()));
@@ -261,7 +262,7 @@ impl Reader<'_> {
             return;
         }
         let dir = match get("project_directory") {
-            Some(dir) => local(&dir),
+            Some(dir) => local_directory(&dir),
             None => first.parent().map(Path::to_owned),
         };
         let dir = dir.unwrap_or_default();
@@ -317,6 +318,15 @@ fn extends_target<'a>(field: &Field<'a>) -> Option<(String, Option<Field<'a>>)> 
             None
         }
     }
+}
+
+/// Resolves the path of a directory, and reports it if it is none.
+fn local_directory(field: &Field<'_>) -> Option<PathBuf> {
+    let path = local(field)?;
+    if !matches!(field.context.read(&path), Err(ReadError::Directory)) {
+        field.invalid("must be a directory that exists and can be read");
+    }
+    Some(path)
 }
 
 /// Resolves a local file path. Rejects URLs and Git or OCI references.

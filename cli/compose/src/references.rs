@@ -24,7 +24,7 @@ pub fn files(service: &Fields<'_>, key: &str, declared: &Files<'_>) -> Vec<FileR
 
 fn file(field: &Field<'_>, key: &str, declared: &Files<'_>) -> Option<FileReference> {
     let (long, short) = if field.is_map() {
-        let long = field.open_map(&["gid", "mode", "source", "target", "uid"]);
+        let long = field.map(&["gid", "mode", "source", "target", "uid"]);
         let short = long.text("source");
         (long, short)
     } else {

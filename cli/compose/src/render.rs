@@ -23,15 +23,18 @@ pub fn self_contained(
             .partition(|(name, node)| is_enabled(&Field::new(context, node, field(name))));
         for (name, service) in services.iter_mut() {
             inline_files(context, field(name), service);
+            for hook in items_mut(service, "pre_start") {
+                inline_files(context, format!("{}.pre_start", field(name)), hook);
+            }
             remove_dependencies(service, &disabled);
             if let Some(build) = service.get_mut("build") {
                 resolve_build(context, build);
             }
-            let mounts = service.get_mut("volumes").map(|node| &mut node.value);
-            if let Some(Value::List(mounts)) = mounts {
-                mounts
-                    .iter_mut()
-                    .for_each(|mount| resolve_bind(context, mount));
+            for mount in items_mut(service, "volumes") {
+                resolve_bind(context, mount);
+            }
+            for option in items_mut(service, "security_opt") {
+                resolve_seccomp(context, option);
             }
         }
         keep_bases(context, services, &disabled);
@@ -46,6 +49,14 @@ pub fn self_contained(
                 resolve_path(context, path);
             }
         }
+    }
+}
+
+/// Returns the items of the list under `key`.
+fn items_mut<'a>(service: &'a mut Node, key: &str) -> &'a mut [Node] {
+    match service.get_mut(key).map(|node| &mut node.value) {
+        Some(Value::List(items)) => items,
+        _ => &mut [],
     }
 }
 
@@ -145,6 +156,14 @@ fn resolve_bind(context: &Context<'_>, mount: &mut Node) {
         && let Some(path) = path.to_str().filter(|path| !path.contains(':'))
     {
         mount.value = Value::string(format!("{path}:{rest}"));
+    }
+}
+
+fn resolve_seccomp(context: &Context<'_>, option: &mut Node) {
+    if let Some(path) = option.text().and_then(super::host::seccomp_file)
+        && let Ok(path) = context.path(option.location, path)
+    {
+        option.value = Value::string(format!("seccomp={}", path.display()));
     }
 }
 

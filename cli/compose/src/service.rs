@@ -12,9 +12,10 @@ use swarm_proto::validate::{container as validate, text};
 use super::depends::{self, PendingService};
 use super::deploy::Deploy;
 use super::fields::{Field, Fields};
-use super::objects::{HOST, Objects, with_stack};
+use super::objects::{Objects, with_stack};
 use super::{
     attachments, build, command, environment, hooks, host, keys, mounts, ports, references, routes,
+    unset_restrictions,
 };
 
 /// Converts a service. Also returns the names of its networks, as written in the Compose file.
@@ -27,6 +28,7 @@ pub fn service<'a>(
 ) -> (PendingService<'a>, Vec<String>) {
     let field = &fields.field;
     keys::report(fields);
+    unset_restrictions::report(fields);
     let full_name = format!("{}_{name}", field.context.stack);
     if !is_service_name(&full_name) {
         field.problem(format!(
@@ -37,29 +39,12 @@ pub fn service<'a>(
     let image = build::image(fields, &full_name);
     let mut labels = with_stack(field.context, deploy.deploy.labels("labels"));
     labels.insert(STACK_IMAGE_LABEL.to_owned(), image.clone());
-    let (short, mut networks): (Vec<_>, Vec<_>) =
-        attachments::attachments(name, &deploy, &objects.networks)
-            .into_iter()
-            .unzip();
+    let (short, networks) = attachments::attachments(name, &deploy, &objects.networks);
     let mut host = host::host(fields);
     host.devices.extend(deploy.devices());
-    if networks.iter().any(|network| network.target == HOST) {
-        networks.retain(|network| network.target != HOST);
-        HOST.clone_into(&mut host.network_mode);
-    }
-    let ports = match fields
-        .get("ports")
-        .filter(|ports| !ports.is_empty_or_false())
-    {
-        Some(ports) if host.network_mode == HOST => {
-            ports.ignore("a service with host networking listens directly on its nodes' ports");
-            Vec::new()
-        }
-        _ => ports::ports(fields),
-    };
     let mode = deploy.endpoint_mode();
     let replication = deploy.mode();
-    let task = TaskSpec {
+    let mut task = TaskSpec {
         container: Some(container(fields, image, objects)),
         resources: deploy.resources(),
         restart: deploy.restart(),
@@ -72,6 +57,8 @@ pub fn service<'a>(
         pre_start: hooks::pre_start(fields, replication),
         ..TaskSpec::default()
     };
+    task.settle_network_mode();
+    let ports = ports::ports(fields, task.network_mode());
     let spec = ServiceSpec {
         annotations: Some(Annotations {
             name: full_name,
@@ -139,7 +126,7 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         hostname: fields.text("hostname"),
         env: environment::lines(fields),
         dir: fields.validated_text("working_dir", validate::working_dir),
-        user: fields.text("user"),
+        user: user(fields),
         groups: fields.texts("group_add"),
         tty: fields.boolean("tty"),
         read_only: fields.boolean("read_only"),
@@ -153,13 +140,34 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         capability_add: add,
         capability_drop: drop,
         hosts: hosts(fields),
-        dns_nameservers: fields.valid_texts("dns", validate::name_server),
+        dns_nameservers: name_servers(fields),
         dns_search: fields.valid_texts("dns_search", validate::search_domain),
         dns_options: fields.validated_texts("dns_opt", validate::resolver_option),
         secrets: references::files(fields, "secrets", &objects.secrets),
         configs: references::files(fields, "configs", &objects.configs),
         ..ContainerSpec::default()
     }
+}
+
+/// Reads `dns`. An invalid entry is an error, because the queries would go to the node's servers.
+fn name_servers(fields: &Fields<'_>) -> Vec<String> {
+    let items = fields.get("dns").map(|field| field.one_or_more());
+    let given = items
+        .iter()
+        .flatten()
+        .filter(|it| it.node.text() != Some(""));
+    given
+        .filter_map(|item| item.validated(validate::name_server))
+        .collect()
+}
+
+/// Reads `user`. If the variables of "${UID}:${GID}" are unset, the rest would mean root.
+fn user(fields: &Fields<'_>) -> String {
+    let user = fields.text("user");
+    if let Some(field) = fields.get("user").filter(|_| user.starts_with(':')) {
+        field.problem("has no user before the colon: set its variable, or write 0 there for root");
+    }
+    user
 }
 
 /// Converts `extra_hosts` into "name:address" entries. Ignores invalid ones.

@@ -4,5 +4,7 @@ mod builds;
 mod errors;
 mod load;
 mod reading;
+mod restrictions;
 mod routes;
 mod stack_keys;
+mod unset;

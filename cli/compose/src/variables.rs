@@ -1,13 +1,13 @@
 //! Loads a project's variables, and substitutes them in its YAML documents.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use swarm_text::secrets::{is_secret_name, mask};
-
-use super::context::{Context, Location, TEXT_UNIT, clean};
+use super::context::{Context, Definition, Location, TEXT_UNIT, clean};
 use super::docker_stack::cast;
 use super::interpolate::{self, Interpolator};
+use super::read_error::ReadError;
+use super::unset::Unset;
 use super::yaml::{Mark, Node, Value, scalar};
 use super::{docker_stack, dotenv, mode};
 
@@ -21,7 +21,7 @@ const STRING_MAPS: [&str; 6] = [
     "sysctls",
 ];
 
-type Variables = BTreeMap<String, String>;
+type Variables = BTreeMap<String, Definition>;
 
 /// Registers the scope of the `--env-file` files or, without any, of the `.env` in `dir`.
 pub fn outermost_scope(context: &Context<'_>, dir: &Path) -> usize {
@@ -41,46 +41,61 @@ pub fn scope(
     dir: &Path,
 ) -> usize {
     let mut variables = Variables::new();
-    for path in files.unwrap_or(&[dir.join(".env")]) {
+    let default = match files {
+        Some(_) => None,
+        None => default_file(context, dir),
+    };
+    for path in files.unwrap_or(default.as_slice()) {
         let source = context.source(path, path, 0);
-        let (line, message) = match load(context, parent, (path, source), &mut variables) {
-            Ok(false) if files.is_some() => (0, "this file does not exist".to_owned()),
-            Ok(_) => continue,
-            Err(error) => error,
-        };
-        let location = Location::new(source, line);
-        // `docker stack deploy` does not read `.env`, so a faulty one must not reject the stack.
-        if files.is_none() && parent.is_none() {
-            context.warn(location, "", format!("{message}; the file is ignored"))
-        } else {
-            context.problem(location, "", message)
+        if let Err((line, message)) = load(context, parent, (path, source), &mut variables) {
+            context.problem(Location::new(source, line), "", message);
         }
     }
     context.scope(parent, variables)
 }
 
-/// Adds the variables of a file. Returns whether it exists.
+/// Returns the path of the `.env` in `dir`, if there is one, even if it cannot be read. As in
+/// Compose, a directory of that name does not count: it is often a Python environment.
+pub fn default_file(context: &Context<'_>, dir: &Path) -> Option<PathBuf> {
+    let path = dir.join(".env");
+    match context.read(&path) {
+        Err(ReadError::Missing | ReadError::Directory) => None,
+        _ => Some(path),
+    }
+}
+
+/// Adds the variables of a file.
 fn load(
     context: &Context<'_>,
     parent: Option<usize>,
     (path, source): (&Path, u32),
     variables: &mut Variables,
-) -> Result<bool, dotenv::ParseError> {
+) -> Result<(), dotenv::ParseError> {
     let read = context.read_text(path);
-    let Some(decoded) = read.map_err(|message| (0, format!("this file {message}")))? else {
-        return Ok(false);
-    };
-    let text = dotenv::checked(context, source, decoded);
+    let text = dotenv::text(read.map_err(|error| (0, format!("this file {error}")))?)?;
+    if !text.is_empty() {
+        context.note_variables(path);
+    }
     let outer = |name: &str| {
         let inherited = parent.and_then(|parent| context.variable(parent, name));
         inherited.or_else(|| (context.input.env)(name))
     };
-    let earlier = |name: &str| variables.get(name).cloned();
-    let warn = |line, message| context.warn(Location::new(source, line), "", message);
-    let found = dotenv::read(&text, &outer, &earlier, warn)?.into_iter();
-    let counted = |value| context.counted(Location::new(source, 0), value);
-    variables.extend(found.filter_map(|it| Some((it.name, counted(it.value?)?))));
-    Ok(true)
+    let earlier = |name: &str| Some(variables.get(name)?.value.clone());
+    for variable in dotenv::read(&text, &outer, &earlier)? {
+        let lacked_by = |name: &String| match outer(name) {
+            Some(_) => Some(context.incomplete_variable(parent?, name)?.unset),
+            None => variables.get(name)?.unset.clone(),
+        };
+        let unset = variable
+            .unset
+            .or_else(|| variable.substituted.iter().find_map(lacked_by));
+        if let Some(value) = variable.value
+            && let Some(value) = context.counted(Location::new(source, 0), value)
+        {
+            variables.insert(variable.name, Definition { value, unset });
+        }
+    }
+    Ok(())
 }
 
 /// Substitutes the variables of one scope in a document.
@@ -193,15 +208,23 @@ impl<'a> Substitution<'a> {
         if !context.take(filled.len() / TEXT_UNIT) {
             return Err("the files are too large after interpolation".to_owned());
         }
-        self.note_variables(&interpolator.used, location);
+        for name in &interpolator.used {
+            context.warn_if_hidden(location, &key, name);
+        }
         if dockers.is_some_and(|dockers| dockers != filled) && !self.is_in_extension() {
             let message = "is interpolated as in Compose; `docker stack deploy` gives another \
                            value, because it does not nest variables or braces and reads any `-` \
                            after a name as the start of a default";
             context.warn(location, &key, message);
         }
+        if let Some(reason) = self.why_incomplete(text, &interpolator) {
+            context.note_incomplete(location, &filled, reason);
+        }
+        for name in &interpolator.substituted {
+            context.warn_if_incomplete(self.scope, location, &key, name);
+        }
         for name in interpolator.unset {
-            if is_part_of_password(&key, text, &name) {
+            if Unset::new(&key, text, &name) == Unset::InPassword {
                 let message = "the word after a `$` is taken for a variable, which is not set: \
                                using an empty string; write `$$` for a dollar sign";
                 context.warn(location, &key, message);
@@ -212,26 +235,18 @@ impl<'a> Substitution<'a> {
         Ok(filled)
     }
 
-    fn note_variables(&self, names: &BTreeSet<String>, location: Location) {
-        for name in names {
-            self.context.inherit(location, &self.key(), name);
+    /// Names a variable that was not set when `interpolator` expanded `text`, if there is one.
+    fn why_incomplete(&self, text: &str, interpolator: &Interpolator<'_>) -> Option<String> {
+        if let Some(name) = interpolator.unset.first() {
+            return Some(match Unset::new(&self.key(), text, name) {
+                Unset::Named(name) => format!("the variable {name} is not set"),
+                Unset::InPassword => "uses a variable that is not set".to_owned(),
+            });
         }
+        let incomplete = interpolator
+            .substituted
+            .iter()
+            .find_map(|name| self.context.incomplete_variable(self.scope, name))?;
+        Some(incomplete.to_string())
     }
-}
-
-/// Returns whether the unset variable `name` in `text` is probably the rest of a password that
-/// contains a dollar sign, as in `PASSWORD: pa$sword`.
-fn is_part_of_password(key: &str, text: &str, name: &str) -> bool {
-    let value = text.split_once('=').map_or(text, |(_, value)| value);
-    let is_conventional = !name.contains(char::is_lowercase);
-    let begins_word = |(at, _)| at == 0 || text[..at].ends_with([':', '=', '/', ' ']);
-    let is_intended = text.contains(&format!("${{{name}"))
-        || value.strip_prefix('$') == Some(name)
-        || (is_conventional && text.match_indices(&format!("${name}")).any(begins_word));
-    let field = key.rsplit('.').next().unwrap_or(key);
-    let before = text.split('$').next().unwrap_or(text);
-    !is_intended
-        && (is_secret_name(field)
-            || (before.contains(['=', ' ']) && is_secret_name(before))
-            || mask(text) != text)
 }

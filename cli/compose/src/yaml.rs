@@ -38,14 +38,10 @@ pub fn documents(context: &Context<'_>, text: &str, source: u32) -> Result<Vec<N
         done: Vec::new(),
     };
     let text = syntax::standardize(text);
-    // Whether the first document has ended. `docker stack deploy` does not read further.
-    let mut is_past_first = false;
     for event in syntax::parser(&text) {
         let (line, message) = match event {
             Ok((event, span)) => {
                 let location = Location::new(source, span.start.line());
-                is_past_first |=
-                    matches!(event, Event::DocumentStart { .. }) && !builder.done.is_empty();
                 let taken = builder.take(event, location);
                 taken.map_err(|message| (location.line, message))?;
                 continue;
@@ -55,14 +51,12 @@ pub fn documents(context: &Context<'_>, text: &str, source: u32) -> Result<Vec<N
             }
             Err(error) => (error.marker().line(), syntax::describe(&text, &error)),
         };
-        return builder.first_only(is_past_first, (Location::new(source, line), message));
+        return Err((Location::new(source, line).line, message));
     }
-    let other = builder.done.iter().position(|node| node.map().is_none());
-    match other {
-        Some(index) => {
-            let message = "a Compose file must be a map of keys, e.g. services:".to_owned();
-            let location = builder.done[index].location;
-            builder.first_only(index > 0, (location, message))
+    match builder.done.iter().find(|node| node.map().is_none()) {
+        Some(other) => {
+            let message = "a Compose file must be a map of keys, e.g. services:";
+            Err((other.location.line, message.to_owned()))
         }
         None => Ok(builder.done),
     }
@@ -106,24 +100,6 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    /// Handles an error. If it is past the first document, warns and returns that document alone.
-    fn first_only(
-        mut self,
-        is_past_first: bool,
-        (location, message): (Location, String),
-    ) -> Result<Vec<Node>, ParseError> {
-        self.done.truncate(1);
-        if !is_past_first || self.done.iter().any(|first| first.map().is_none()) {
-            return Err((location.line, message));
-        }
-        let message = format!(
-            "only the first YAML document is read, as in `docker stack deploy`, because a later \
-             one is invalid: {message}"
-        );
-        self.context.warn(location, "", message);
-        Ok(self.done)
-    }
-
     fn take(&mut self, event: Event<'_>, location: Location) -> Result<(), String> {
         match event {
             Event::Scalar {

@@ -10,17 +10,22 @@ use swarm_proto::v1::{HostDevice, Ulimit};
 use super::text_file::text_file;
 use super::units::parse_size;
 
-/// Parses `--security-opt` of a container. Replaces the path in "seccomp=FILE" with the file's
+/// Parses `--security-opt`. Replaces the path in "seccomp=FILE" with the file's
 /// contents, as Docker's CLI does; a profile that is given as JSON stays as it is.
 pub fn security_option(text: &str) -> Result<String, String> {
     match SecurityOption::parse(text) {
         Some(SecurityOption::SeccompProfile(path)) if !path.trim_start().starts_with('{') => {
-            let profile: serde_json::Value = serde_json::from_str(&text_file(path)?)
-                .map_err(|error| format!("invalid seccomp profile {path}: {error}"))?;
-            Ok(format!("seccomp={profile}"))
+            seccomp_option(&text_file(path)?)
+                .map_err(|error| format!("invalid seccomp profile {path}: {error}"))
         }
         _ => Ok(text.to_owned()),
     }
+}
+
+/// Returns the security option for the contents of a seccomp profile's file.
+pub fn seccomp_option(json: &str) -> Result<String, serde_json::Error> {
+    let profile: serde_json::Map<String, serde_json::Value> = serde_json::from_str(json)?;
+    Ok(format!("seccomp={}", serde_json::Value::Object(profile)))
 }
 
 /// Parses "nofile=1024:2048" or "nofile=1024".

@@ -4,6 +4,7 @@
 //! Syntax that the server also parses, such as tmpfs options, is in [`swarm_proto`].
 
 mod csv;
+mod environment;
 mod file;
 mod gpus;
 mod host;
@@ -20,9 +21,12 @@ mod units;
 mod words;
 
 pub use csv::fields as csv_fields;
+pub use environment::{home_dir, variable};
 pub use file::file_reference;
 pub use gpus::{gpu_request, gpus};
-pub use host::{capabilities, device, gpu, memory_swap, security_option, service_device, ulimit};
+pub use host::{
+    capabilities, device, gpu, memory_swap, seccomp_option, security_option, service_device, ulimit,
+};
 pub use keyword::{keyword, one_of};
 pub use mount::mount;
 pub use network::{NetworkField, extra_host, network, network_fields};
@@ -32,7 +36,7 @@ pub use port::{protocol, publish};
 pub use restart::{restart_policy, silence};
 pub use route::{route, route_field};
 pub use swarm_text::{Decoded, lines, numbered_lines};
-pub use text_file::{secret_file, secret_file_name, text_file};
+pub use text_file::{optional_text_file, secret_file, secret_file_name, text_file};
 pub use units::{parse_cpus, parse_duration, parse_size};
 pub use words::words;
 

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
-use swarm_text::Decoded;
+use swarm_text::{Decoded, is_absent};
 
 /// Maximum file size in bytes.
 const SIZE_MAX: u64 = 16 << 20;
@@ -16,6 +16,14 @@ const EXTENSIONS: [&str; 12] = [
 /// Reads the file that a flag names.
 pub fn text_file(path: impl AsRef<Path>) -> Result<String, String> {
     read(path.as_ref(), &path.as_ref().to_string_lossy())
+}
+
+/// Reads a file that need not exist.
+pub fn optional_text_file(path: &Path) -> Result<Option<String>, String> {
+    if is_absent(path) {
+        return Ok(None);
+    }
+    text_file(path).map(Some)
 }
 
 /// Reads a file with a secret. Errors call it by its [`secret_file_name`].

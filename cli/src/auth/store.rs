@@ -3,6 +3,7 @@
 //! The file belongs to other tools too. It is replaced atomically, keeps all other content, and is
 //! left alone if it cannot be parsed.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, fchown};
@@ -27,10 +28,11 @@ const CREDENTIAL_KEYS: [&str; 5] = [
 ];
 /// Maximum number of symbolic links between `config.json` and the real file, as in Linux.
 const LINKS_MAX: usize = 40;
+const NO_HOME: &str = "cannot find the home directory: set DOCKER_CONFIG";
 
 /// Stores the credentials. Returns the file's path if they are in it, and not in a helper.
 pub fn save(server: &str, auth: &RegistryAuth) -> Result<Option<PathBuf>, String> {
-    let path = config_path().ok_or("cannot find the home directory: set DOCKER_CONFIG")?;
+    let path = config_path().ok_or(NO_HOME)?;
     let is_in_file = edit(&path, |config| {
         let helper = helper(config, server).map(str::to_owned);
         if let Some(name) = &helper {
@@ -49,16 +51,28 @@ pub fn save(server: &str, auth: &RegistryAuth) -> Result<Option<PathBuf>, String
 
 /// Removes the credentials. Returns whether there were any.
 pub fn remove(server: &str) -> Result<bool, String> {
-    let Some(path) = config_path().filter(|path| path.exists()) else {
+    let path = config_path().ok_or(NO_HOME)?;
+    if swarm_text::is_absent(&path) {
         return Ok(false);
-    };
+    }
     edit(&path, |config| {
-        let was_in_helper = match helper(config, server) {
-            Some(name) => call(name, "erase", server)?,
-            None => false,
-        };
+        let mut was_in_helper = false;
+        if let Some(name) = helper(config, server) {
+            for spelling in spellings(config, server) {
+                was_in_helper |= call(name, "erase", spelling)?;
+            }
+        }
         Ok(remove_entries(config, server) || was_in_helper)
     })
+}
+
+/// Returns the names under which a helper may have the server's credentials, such as its URL.
+fn spellings<'a>(config: &'a Value, server: &'a str) -> BTreeSet<&'a str> {
+    let names = config["auths"].as_object().into_iter().flat_map(Map::keys);
+    let own = names
+        .map(String::as_str)
+        .filter(|name| host(name) == host(server));
+    own.chain([server]).collect()
 }
 
 /// Runs an action of a helper. Returns false if the helper has no credentials for the server.
@@ -115,7 +129,7 @@ fn remove_entries(config: &mut Value, server: &str) -> bool {
 fn edit<T>(path: &Path, change: impl FnOnce(&mut Value) -> Result<T, String>) -> Result<T, String> {
     let failed = |why: String| format!("cannot update {}: {why}", path.display());
     let _lock = lock(path).map_err(|error| failed(error.to_string()))?;
-    let before = read_config(path).map_err(failed)?.unwrap_or_default();
+    let before = read_config(path).map_err(failed)?;
     let mut config = before.clone();
     let result = change(&mut config)?;
     if config != before {
@@ -186,7 +200,7 @@ mod tests {
         log_in(&link).unwrap();
         let mut expected = before;
         expected["auths"]["r.example"] = json!({"email": "e", "auth": "bWU6YTpi"});
-        let after = read_config(&real).unwrap().unwrap();
+        let after = read_config(&real).unwrap();
         assert_eq!(after.to_string(), expected.to_string());
         assert!(link.is_symlink());
     }

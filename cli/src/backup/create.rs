@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use clap::builder::BoolishValueParser;
 use jiff::Timestamp;
 use swarm_backup::destination::Destination;
 use swarm_backup::encryption::Encryption;
@@ -36,9 +37,17 @@ pub struct Create {
 /// The options that single and scheduled backups share.
 #[derive(clap::Args, Debug)]
 pub struct Options {
-    /// Also back up the local volumes of all nodes; PATH is then a directory or a URL
-    #[arg(long, requires = "path")]
-    volumes: bool,
+    /// Back up the local volumes of all nodes, except those with the label swarm.backup=false; PATH
+    /// is then a directory or a URL (default: true for a schedule, false for a single backup)
+    #[arg(
+        long,
+        requires = "path",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = BoolishValueParser::new()
+    )]
+    volumes: Option<bool>,
     /// Like --volumes, but only the volumes of this name (repeatable)
     #[arg(
         long,
@@ -53,15 +62,32 @@ pub struct Options {
     pub access: Access,
 }
 
+/// The volumes that the command line asks for.
+pub enum Coverage {
+    /// It says nothing about them.
+    Unspecified,
+    /// No volume.
+    Nothing,
+    /// Those with these names. An empty list means all.
+    Volumes(Vec<String>),
+}
+
 impl Options {
-    /// Returns the names of the volumes to include, if any are. An empty list means all.
-    pub fn names(&self) -> Option<Vec<String>> {
-        (self.volumes || !self.volume.is_empty()).then(|| self.volume.clone())
+    pub fn coverage(&self) -> Coverage {
+        match self.volumes {
+            None if self.volume.is_empty() => Coverage::Unspecified,
+            Some(false) => Coverage::Nothing,
+            None | Some(true) => Coverage::Volumes(self.volume.clone()),
+        }
     }
 }
 
 pub async fn run(Create { options, path }: Create, daemon: &Daemon) -> Result {
-    match options.names() {
+    let names = match options.coverage() {
+        Coverage::Volumes(names) => Some(names),
+        Coverage::Unspecified | Coverage::Nothing => None,
+    };
+    match names {
         None if !is_place(&path) => {
             write_state(&path, options.passphrase.for_writing()?, daemon).await
         }

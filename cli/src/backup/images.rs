@@ -9,7 +9,6 @@ use swarm_backup::encryption::{Encryption, MAGIC};
 use swarm_backup::layout::{IMAGES, ImageFile};
 use swarm_backup::receive::{self, Error};
 use swarm_proto::v1::{ClusterImage, ExportImageRequest, ListImagesRequest};
-use tonic::Code;
 
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
@@ -23,7 +22,6 @@ pub async fn write(
 ) -> Vec<Failure> {
     let mut images = match daemon.images().list_images(ListImagesRequest {}).await {
         Ok(response) => response.into_inner().images,
-        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
         Err(status) => return vec![status.into()],
     };
     images.retain(|image| image.unused_since.is_none());
@@ -31,17 +29,12 @@ pub async fn write(
     let (mut digests, mut errors) = (BTreeSet::new(), Vec::new());
     for image in images.iter().filter(|it| digests.insert(&it.digest)) {
         let name = image.short_reference();
-        let omit = |why| output::warn(&format!("WARNING: image {name} is not backed up: {why}"));
         if image.holders().next().is_none() {
-            omit("no node has it");
-            continue;
-        }
-        match save(image, destination, encryption, daemon).await {
-            Ok(()) => {}
-            Err(failure) if failure.has_code(Code::Unimplemented) => omit("upgrade swarmd first"),
-            Err(failure) => {
-                errors.push(format!("cannot back up image {name}: {}", failure.reason()).into());
-            }
+            output::warn(&format!(
+                "WARNING: image {name} is not backed up: no node has it"
+            ));
+        } else if let Err(failure) = save(image, destination, encryption, daemon).await {
+            errors.push(format!("cannot back up image {name}: {}", failure.reason()).into());
         }
     }
     errors

@@ -32,10 +32,15 @@ impl Access {
     /// Returns the credentials in the file, or else in the environment.
     fn credentials(&self) -> Result<Option<S3Credentials>> {
         let Some(path) = &self.credentials_file else {
-            let found = credentials(|name| variable(&name.to_uppercase()));
+            let found = S3Credentials {
+                access_key_id: variable("AWS_ACCESS_KEY_ID")?.unwrap_or_default(),
+                secret_access_key: variable("AWS_SECRET_ACCESS_KEY")?.unwrap_or_default(),
+                session_token: variable("AWS_SESSION_TOKEN")?.unwrap_or_default(),
+                trusted_pem: String::new(),
+            };
             return Ok((found != S3Credentials::default()).then_some(found));
         };
-        let (text, profile) = (secret_file(path)?, variable("AWS_PROFILE"));
+        let (text, profile) = (secret_file(path)?, variable("AWS_PROFILE")?);
         let profile = profile.as_deref().unwrap_or("default");
         let found = of_profile(&text, profile);
         if found.access_key_id.is_empty() || found.secret_access_key.is_empty() {
@@ -113,7 +118,7 @@ pub async fn resolve(
         ("region", "AWS_REGION"),
         ("region", "AWS_DEFAULT_REGION"),
     ] {
-        if let Some(value) = variable(name) {
+        if let Some(value) = variable(name)? {
             address
                 .set_default(option, &value)
                 .map_err(|why| format!("{name}: {why}"))?;
@@ -172,7 +177,7 @@ async fn of_schedule(daemon: &Daemon) -> Result<S3Credentials> {
 
 /// Adds the CA that the environment names, and validates the result.
 fn with_ca(mut credentials: S3Credentials) -> Result<S3Credentials> {
-    if let Some(path) = variable("AWS_CA_BUNDLE") {
+    if let Some(path) = variable("AWS_CA_BUNDLE")? {
         let added = text_file(path).map_err(|why| format!("AWS_CA_BUNDLE: {why}"))?;
         if !credentials.trusted_pem.contains(&added) {
             credentials.trusted_pem = format!("{added}\n{}", credentials.trusted_pem);
@@ -182,18 +187,8 @@ fn with_ca(mut credentials: S3Credentials) -> Result<S3Credentials> {
     Ok(credentials)
 }
 
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
-}
-
-fn credentials(setting: impl Fn(&str) -> Option<String>) -> S3Credentials {
-    let setting = |name| setting(name).unwrap_or_default();
-    S3Credentials {
-        access_key_id: setting("aws_access_key_id"),
-        secret_access_key: setting("aws_secret_access_key"),
-        session_token: setting("aws_session_token"),
-        trusted_pem: String::new(),
-    }
+fn variable(name: &str) -> Result<Option<String>> {
+    Ok(swarm_flag_values::variable(name)?.filter(|value| !value.is_empty()))
 }
 
 /// Reads a profile of a credentials file. Settings before the first section belong to "default".
@@ -206,7 +201,13 @@ fn of_profile(text: &str, profile: &str) -> S3Credentials {
             settings.insert(name.trim().to_lowercase(), value.trim().to_owned());
         }
     }
-    credentials(|name| settings.get(name).cloned())
+    let setting = |name: &str| settings.get(name).cloned().unwrap_or_default();
+    S3Credentials {
+        access_key_id: setting("aws_access_key_id"),
+        secret_access_key: setting("aws_secret_access_key"),
+        session_token: setting("aws_session_token"),
+        trusted_pem: String::new(),
+    }
 }
 
 #[cfg(test)]

@@ -87,13 +87,8 @@ pub async fn run(flags: Ls, target: &Target) -> Result {
             output::warn(&format!("WARNING: {}", unseen.describe(human::now())));
         }
     };
-    if let Destination::Directory(dir) = &destination
-        && let Err(error) = std::fs::read_dir(dir)
-    {
-        warn_of_unseen(&Inventory::default());
-        return Err(format!("cannot list {} on this host: {error}", dir.display()).into());
-    }
-    let all = inventory::read(&destination).await?;
+    let listed = inventory::read(&destination).await;
+    let all = listed.inspect_err(|_| warn_of_unseen(&Inventory::default()))?;
     warn_of_unseen(&all);
     for path in all.archived() {
         output::warn(&format!(

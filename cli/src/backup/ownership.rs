@@ -42,8 +42,9 @@ pub async fn announce_writer(destination: &Destination, daemon: &Daemon) -> Resu
 /// Gives the undated state in `dir` a name that the next one does not replace.
 pub fn keep_state(dir: &Path) -> io::Result<()> {
     let file = dir.join(CLUSTER_FILE);
-    let Ok(modified) = file.metadata().and_then(|it| it.modified()) else {
-        return Ok(());
+    let modified = match file.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        metadata => metadata?.modified()?,
     };
     let (time, writer) = (modified.try_into().unwrap_or_default(), MANUAL.to_owned());
     std::fs::rename(file, dir.join(StateFile { time, writer }.path()))

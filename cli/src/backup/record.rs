@@ -1,6 +1,6 @@
 //! The managers' records of the last backups, which `swarm status` shows.
 
-pub(super) mod unseen;
+pub mod unseen;
 
 use std::time::{Duration, SystemTime};
 
@@ -13,7 +13,7 @@ use crate::daemon::Daemon;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Records the backup at `path` of a volume; of the state if `volume_id` is empty. The backup is
-/// good even if that fails, as on a worker or among older managers.
+/// good even if that fails, as on a worker.
 pub async fn record(
     daemon: &Daemon,
     volume_id: &str,

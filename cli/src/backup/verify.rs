@@ -48,7 +48,11 @@ pub async fn run(flags: Verify, target: &Target) -> Result {
             Ok(fetched) => records = fetched,
             Err(failure) => errors.push(failure.reason()),
         }
-        let all = inventory::read(&destination).await?;
+        let all = inventory::read(&destination).await.inspect_err(|_| {
+            for unseen in records.unseen(&destination, &Inventory::default()) {
+                output::warn(&format!("WARNING: {}", unseen.describe(human::now())));
+            }
+        })?;
         let unseen = records.unseen(&destination, &all);
         (files(all), unseen)
     };

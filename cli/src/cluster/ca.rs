@@ -82,8 +82,19 @@ pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
 }
 
 fn read(path: Option<&Path>) -> Result<Vec<u8>> {
-    let text = path.map(swarm_flag_values::secret_file).transpose()?;
-    Ok(text.unwrap_or_default().into_bytes())
+    let Some(path) = path else {
+        return Ok(Vec::new());
+    };
+    let text = swarm_flag_values::secret_file(path)?;
+    // The managers would take that for a request to generate a CA.
+    if text.is_empty() {
+        return Err(format!(
+            "{} is empty: pass a PEM file, or omit --ca-cert and --ca-key to generate a CA",
+            path.display()
+        )
+        .into());
+    }
+    Ok(text.into_bytes())
 }
 
 /// Returns the progress lines of a root CA rotation, or no lines once all nodes trust the new CA.

@@ -63,16 +63,8 @@ async fn progress(
     latest: &watch::Sender<Cluster>,
 ) -> Result<Vec<String>> {
     let cluster = daemon.cluster().await?;
-    match cluster.encrypt_overlays() {
-        None if on => {
-            return Err(
-                "the manager is too old to encrypt all overlays: upgrade its swarmd first".into(),
-            );
-        }
-        Some(now) if now != on => {
-            return Err("another update has changed --encrypt-overlays back".into());
-        }
-        _ => {}
+    if cluster.encrypt_overlays() != Some(on) {
+        return Err("another update has changed --encrypt-overlays back".into());
     }
     if !cluster.is_switching_encryption() && cluster.encryption_waits.is_empty() {
         return Ok(Vec::new());
@@ -111,14 +103,37 @@ async fn stuck(mut seen: watch::Receiver<Cluster>) -> Cluster {
 }
 
 fn explain(on: bool, cluster: Cluster) -> Failure {
-    let mut lines = vec![format!(
-        "the encryption of all overlays is not {} yet",
-        if on { "on" } else { "off" }
-    )];
+    let word = if on { "on" } else { "off" };
+    let mut lines = vec![if cluster.is_switching_encryption() {
+        format!("the encryption of all overlays is not {word} yet")
+    } else {
+        format!("encryption is {word}, but not on every node")
+    }];
     lines.extend(cluster.encryption_waits.into_iter().map(|wait| wait.text));
     lines.push(format!(
         "The change completes once all nodes are ready, and `swarm status` shows it. Repeat this command to wait for that, or cancel with --encrypt-overlays={}.",
         !on
     ));
     Failure::Lines(lines)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_switch_that_has_only_left_a_node_behind_is_described_as_in_status() {
+        for (stage, expected) in [
+            (EncryptionStage::Accepting, "is not on yet"),
+            (EncryptionStage::On, "is on, but not on every node"),
+        ] {
+            let mut cluster = Cluster::default();
+            cluster.spec.get_or_insert_default().encrypt_overlays = Some(true);
+            cluster.encryption.get_or_insert_default().set_stage(stage);
+            let Failure::Lines(lines) = explain(true, cluster) else {
+                panic!("the failure has no lines");
+            };
+            assert!(lines[0].ends_with(expected), "{lines:?}");
+        }
+    }
 }

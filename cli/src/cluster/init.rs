@@ -44,7 +44,7 @@ pub struct Init {
     /// Enable manager autolocking (requiring an unlock key to start a stopped manager)
     #[arg(long)]
     autolock: bool,
-    /// Encrypt all overlay networks (default: on if the cluster forms over public addresses or NAT)
+    /// Encrypt all overlay networks (default: true)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     encrypt_overlays: Option<bool>,
     /// Force create a new cluster from this manager's state (same as `swarm recover --force`)

@@ -45,6 +45,9 @@ pub async fn run(flags: Join, daemon: &Daemon) -> Result {
         availability: availability(&flags.availability)?.into(),
     };
     let response = daemon.local().join(request).await?.into_inner();
+    if !response.warning.is_empty() {
+        output::warn(&format!("WARNING: {}", response.warning));
+    }
     output::line(match response.role() {
         NodeRole::Worker => "This node joined a swarm as a worker.",
         NodeRole::Manager => "This node joined a swarm as a manager.",

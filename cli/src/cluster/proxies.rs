@@ -1,10 +1,8 @@
 //! The flags of `swarm cluster update` for the load balancers in front of routes.
 
-use swarm_proto::level::SITES;
 use swarm_proto::routes::network;
 use swarm_proto::v1::TrustedProxies;
 
-use crate::daemon::Daemon;
 use crate::failure::Result;
 
 #[derive(clap::Args, Clone, Debug, Default, PartialEq)]
@@ -21,16 +19,10 @@ pub struct ProxyFlags {
 }
 
 impl ProxyFlags {
-    /// Applies the flags to `setting`, unless a manager would drop it.
-    pub async fn change(&self, setting: &mut Option<TrustedProxies>, daemon: &Daemon) -> Result {
+    /// Applies the flags to `setting`.
+    pub fn change(&self, setting: &mut Option<TrustedProxies>) -> Result {
         if *self == Self::default() {
             return Ok(());
-        }
-        if (1..SITES).contains(&daemon.info().await?.feature_level) {
-            return Err(format!(
-                "a manager is too old for trusted proxies: upgrade all managers to feature level {SITES} with `swarm upgrade`"
-            )
-            .into());
         }
         Ok(self.apply(setting.get_or_insert_default())?)
     }

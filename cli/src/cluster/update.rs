@@ -71,10 +71,16 @@ pub struct Update {
 
 /// Reads a file. An empty path gives no text, which resets the setting.
 fn contents(path: &str) -> std::result::Result<String, String> {
-    match path {
-        "" => Ok(String::new()),
-        path => flag_values::text_file(path),
+    if path.is_empty() {
+        return Ok(String::new());
     }
+    let text = flag_values::text_file(path)?;
+    if text.trim().is_empty() {
+        return Err(format!(
+            "{path} is empty: to reset the setting, pass \"\" instead of a file"
+        ));
+    }
+    Ok(text)
 }
 
 /// Reads the key of an external account from a file or from standard input.
@@ -146,14 +152,11 @@ async fn write(flags: Update, daemon: &Daemon) -> Result<bool> {
 }
 
 async fn write_once(flags: Update, daemon: &Daemon) -> Result<bool> {
-    let cluster = daemon.cluster().await?;
+    let (cluster, _) = tokio::try_join!(daemon.cluster(), daemon.check_level())?;
     let version = cluster.version();
     let mut spec = cluster.spec.unwrap_or_default();
     let locks = flags.autolock == Some(true) && !spec.autolock;
-    flags
-        .proxies
-        .change(&mut spec.trusted_proxies, daemon)
-        .await?;
+    flags.proxies.change(&mut spec.trusted_proxies)?;
     change(&mut spec, flags);
     let request = UpdateClusterRequest {
         version,

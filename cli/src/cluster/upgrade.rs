@@ -4,17 +4,20 @@
 //! one unless the CLI confirms the new one in time. This command can therefore be interrupted at
 //! any point and run again.
 
+mod behaviour;
 mod builds;
+mod plan;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use serde_json::json;
-use swarm_proto::level;
+use swarm_proto::level::Gate;
 use swarm_proto::liveness::allowance_of;
 use swarm_proto::v1::{
     BeginTrialRequest, BuildChunk, BuildStatus, CheckNetworksRequest, EndTrialRequest,
-    GetTaskRequest, Hop, HopState, Node, NodeRole, NodeSpec, ProbeRequest, TaskState,
+    GetTaskRequest, Hop, HopState, Node, NodeRole, NodeSpec, ProbeRequest, Task, TaskState,
 };
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status};
@@ -34,6 +37,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const ALLOWANCES: u32 = 4;
 /// Time allowed for swarmd to restart with a binary that is known to work.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for the leader to raise the cluster's feature level after the last trial.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Upgrade swarmd node by node without stopping containers, and roll back if a node fails its
 /// health check
@@ -41,7 +46,8 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Upgrade {
     #[command(flatten)]
     source: Source,
-    /// Only check that the swarm is ready and that the binary runs on every node
+    /// Only check that the swarm is ready and that the binary runs on every node, and list the
+    /// services that will behave differently
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -56,31 +62,14 @@ pub struct Upgrade {
     nodes: Vec<String>,
 }
 
-/// Sorts nodes for the upgrade: one canary worker, the managers (leader last), the other workers.
-fn in_order(mut nodes: Vec<Node>) -> Vec<Node> {
-    let canary = nodes
-        .iter()
-        .find(|node| node.role() == NodeRole::Worker)
-        .map(|node| node.id.clone());
-    nodes.sort_by_key(|node| {
-        (
-            Some(&node.id) != canary.as_ref(),
-            node.role() == NodeRole::Worker,
-            node.manager_status.iter().any(|status| status.leader),
-        )
-    });
-    nodes
-}
-
 /// Returns the nodes to upgrade, in upgrade order. Fails unless these nodes and all managers are
 /// ready, because restarting a manager temporarily removes one Raft voter.
-async fn select_nodes(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
+async fn select_nodes(daemon: &Daemon, all: &[Node], named: &[String]) -> Result<Vec<Node>> {
     let mut ids = Vec::new();
     for reference in named {
         ids.push(node::get(daemon, reference).await?.id);
     }
     let is_chosen = |node: &Node| ids.is_empty() || ids.contains(&node.id);
-    let all = daemon.nodes(Default::default()).await?;
     for node in all
         .iter()
         .filter(|node| is_chosen(node) || node.role() == NodeRole::Manager)
@@ -93,30 +82,64 @@ async fn select_nodes(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
             )
             .into());
         }
-        if node
-            .description
-            .iter()
-            .any(|known| known.feature_level < level::OPERATIONS)
-        {
-            return Err(format!(
-                "swarmd on {name} is too old for this command: replace its binary manually and restart \
-                 it"
-            )
-            .into());
-        }
     }
-    Ok(in_order(all.into_iter().filter(is_chosen).collect()))
+    let mut chosen: Vec<Node> = all.iter().filter(|it| is_chosen(it)).cloned().collect();
+    plan::sort(&mut chosen, |node| node);
+    Ok(chosen)
+}
+
+/// Prints the services that will behave differently, each with the setting that prevents it.
+async fn show_changes(daemon: &Daemon, is_json: bool) -> Result {
+    let (mut services, all_tasks) = tokio::try_join!(
+        daemon.services(Default::default()),
+        daemon.tasks(Default::default()),
+    )?;
+    services.sort_by(|one, other| one.name().cmp(other.name()));
+    let mut tasks = BTreeMap::<String, Vec<Task>>::new();
+    for task in all_tasks {
+        tasks.entry(task.service_id.clone()).or_default().push(task);
+    }
+    let mut changes = Vec::new();
+    for service in &services {
+        let own = tasks.remove(&service.id).unwrap_or_default();
+        changes.extend(behaviour::changes(service, &own));
+    }
+    if is_json {
+        return changes
+            .iter()
+            .try_for_each(|it| output::json(&it.as_json()));
+    }
+    if !changes.is_empty() {
+        let release = env!("CARGO_PKG_VERSION");
+        output::line(&format!(
+            "Once all managers run {release}, these services will behave differently:"
+        ))?;
+    }
+    output::lines(changes.iter().map(|it| format!("  {}", it.text())))
 }
 
 pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
-    // Fail early if the user lacks the permission.
-    daemon.upgrade().probe(ProbeRequest::default()).await?;
-    let nodes = select_nodes(daemon, &flags.nodes).await?;
+    let (info, all) = tokio::try_join!(daemon.info(), daemon.nodes(Default::default()))?;
+    // Fail early if the user lacks the permission. `plan::check` explains a node without this API.
+    if !all
+        .iter()
+        .any(|it| it.id == info.node_id && it.is_too_old())
+    {
+        daemon.upgrade().probe(ProbeRequest::default()).await?;
+    }
+    let nodes = select_nodes(daemon, &all, &flags.nodes).await?;
     let unchanged = |cause| Failure::Lines(vec![cause, "Nothing was changed.".to_owned()]);
     let (title, builds) = flags.source.load(&nodes).await.map_err(unchanged)?;
+    let is_json = flags.format.is_json(flags.dry_run);
+    if !Gate::DataRule.is_open(info.feature_level) {
+        show_changes(daemon, is_json).await?;
+    }
+    let targets: Vec<_> = nodes.iter().zip(builds.iter().map(|it| it.level)).collect();
+    plan::check(&all, &targets, info.feature_level).map_err(unchanged)?;
     let rollout = Rollout {
         daemon,
-        local_node_id: daemon.info().await?.node_id,
+        local_node_id: info.node_id,
+        initial_level: info.feature_level,
         distance: Cell::default(),
         flags,
     };
@@ -127,7 +150,7 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
         let before = staged
             .map_err(|failure| unchanged(format!("{}: {}", node.hostname(), failure.reason())))?;
         let (name, is_current) = (node.hostname(), before == build.swarmd.digest);
-        output::line(&if rollout.flags.format.is_json(rollout.flags.dry_run) {
+        output::line(&if is_json {
             json!({"Node": name, "UpToDate": is_current}).to_string()
         } else if is_current {
             format!("{name}: already up to date")
@@ -139,6 +162,8 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
     if rollout.flags.dry_run {
         return Ok(());
     }
+    // The first or the last node may be up to date, and another must then take its place.
+    plan::sort(&mut pending, |(node, ..)| node);
     let mut begun = Vec::new();
     for (node, build, before) in pending {
         begun.push((node, before));
@@ -146,10 +171,22 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
             .replace(node, &build.swarmd.digest, build.shim.as_ref())
             .await
         {
-            output::warn(&format!("{}: {}", node.hostname(), failure.reason()));
+            let cause = format!("{}: {}", node.hostname(), failure.reason());
+            if rollout.has_level_risen().await {
+                return Err(Failure::Lines(vec![
+                    cause,
+                    "The upgrade cannot go back, because all managers run the new release and the cluster's feature level has risen. Fix the cause, and run the command again.".to_owned(),
+                ]));
+            }
+            output::warn(&cause);
             return rollout.roll_back(&begun).await;
         }
         output::line(&format!("{}: upgraded", node.hostname()))?;
+    }
+    if let Some(level) = plan::level_afterwards(&all, &targets)
+        && level > rollout.initial_level
+    {
+        rollout.wait_for_level(level).await?;
     }
     output::line(&format!(
         "{title} runs on {} of the swarm's nodes.",
@@ -180,6 +217,8 @@ struct Rollout<'a> {
     daemon: &'a Daemon,
     /// ID of the node that the CLI is connected to.
     local_node_id: String,
+    /// The cluster's feature level when the command began.
+    initial_level: u32,
     /// The time that the cluster's distances add to a request or a health check.
     distance: Cell<Duration>,
     flags: Upgrade,
@@ -234,6 +273,38 @@ impl Rollout<'_> {
         };
         let done = timeout(within, attempts).await;
         done.map_err(|_| last.into_inner())
+    }
+
+    /// Fetches the cluster's feature level. Fails while the connected manager is starting.
+    async fn cluster_level(&self) -> Result<u32> {
+        match self.daemon.info().await?.feature_level {
+            0 => Err("the manager is not ready".into()),
+            level => Ok(level),
+        }
+    }
+
+    /// Returns whether the previous builds can no longer manage the cluster. If that is unknown,
+    /// a rollback is tried, which a manager refuses if it is too late.
+    async fn has_level_risen(&self) -> bool {
+        let level = self.retry_within(self.request_timeout(), async || self.cluster_level().await);
+        level.await.is_ok_and(|level| level > self.initial_level)
+    }
+
+    /// Waits until the cluster has `level`, so that it does not refuse the user's next command.
+    async fn wait_for_level(&self, level: u32) -> Result {
+        let raised = self.retry_within(LEVEL_TIMEOUT + self.distance.get(), async || {
+            match self.cluster_level().await? {
+                current if current < level => Err(format!("it is still {current}").into()),
+                _ => Ok(()),
+            }
+        });
+        raised.await.map_err(|failure| {
+            format!(
+                "The nodes are upgraded, but the cluster's feature level has not risen to {level}: {}; see `swarm status`",
+                failure.reason()
+            )
+            .into()
+        })
     }
 
     /// Sends a request that restarts the node. The response may be lost, so only an explicit
@@ -506,36 +577,5 @@ impl Rollout<'_> {
             )
             .into()
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use swarm_proto::v1::ManagerStatus;
-
-    use super::*;
-
-    #[test]
-    fn one_worker_goes_first_and_the_leader_is_the_last_manager() {
-        let nodes = [
-            ("leader", Some(true)),
-            ("w1", None),
-            ("w2", None),
-            ("follower", Some(false)),
-        ]
-        .map(|(id, leads)| Node {
-            id: id.to_owned(),
-            role: leads.map_or(NodeRole::Worker, |_| NodeRole::Manager).into(),
-            manager_status: leads.map(|leader| ManagerStatus {
-                leader,
-                ..ManagerStatus::default()
-            }),
-            ..Node::default()
-        });
-        let order: Vec<String> = in_order(nodes.into())
-            .into_iter()
-            .map(|node| node.id)
-            .collect();
-        assert_eq!(order, ["w1", "follower", "leader", "w2"]);
     }
 }

@@ -316,7 +316,11 @@ mod tests {
 
     #[test]
     fn start_failures_use_shell_exit_statuses() {
-        let code = |text: &str| not_started(tonic::Status::unknown(text).into()).code();
+        let code = |text: &str| {
+            let cause = swarm_proto::cause::of_start_error(text);
+            let status = swarm_proto::metadata::with_cause(tonic::Status::unknown(text), cause);
+            not_started(status.into()).code()
+        };
         assert_eq!(code("error mounting /a: not a directory"), 125);
         assert_eq!(
             code("exec: \"x\": executable file not found in $PATH: unknown"),

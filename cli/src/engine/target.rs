@@ -156,7 +156,7 @@ impl Target {
         }
     }
 
-    /// Returns whether the node may serve the Docker API. An older swarmd has no socket for it.
+    /// Returns whether the node may serve the Docker API: it is remote, or has the socket.
     pub fn has_docker_api(&self) -> bool {
         self.remote().is_some() || self.socket_of(self.docker_api()).exists()
     }

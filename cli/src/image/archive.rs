@@ -37,6 +37,11 @@ impl Load {
     /// Uploads the archive and prints the progress.
     pub async fn run(self, engine: &Engine) -> Result {
         let source: Box<dyn io::Read + Send> = match &self.input {
+            Some(path) if std::path::Path::new(path).is_dir() => {
+                return Err(
+                    format!("{path} is a directory: give an archive of `docker save`").into(),
+                );
+            }
             Some(path) => {
                 Box::new(File::open(path).map_err(|error| format!("open {path}: {error}"))?)
             }

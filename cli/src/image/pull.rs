@@ -109,7 +109,7 @@ impl Fetch<'_> {
             .with("fromImage", name)
             .some("tag", tag)
             .some("platform", platform);
-        let call = with_credentials(call, auth::for_image(self.image));
+        let call = with_credentials(call, auth::for_image(self.image)?);
         let mut steps = JsonLines::of(engine.stream(call).await?);
         let mut progress = Progress::new(self.quiet, self.to_stderr);
         while let Some(step) = steps.next().await? {

@@ -9,7 +9,6 @@ use swarm_proto::v1::push_response::Message;
 use swarm_proto::v1::{BlobChunk, PushHead, PushRequest, PushedImage, push_request};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -37,17 +36,11 @@ pub async fn send(
     let (requests, queue) = mpsc::channel(QUEUE);
     let message = Some(push_request::Message::Head(head));
     let _ = requests.send(PushRequest { message }).await;
-    let mut responses = match daemon
+    let mut responses = daemon
         .image_transfer()
         .push(ReceiverStream::new(queue))
-        .await
-    {
-        Ok(responses) => responses.into_inner(),
-        Err(status) if status.code() == Code::Unimplemented => {
-            return Err("this swarmd is too old to store images: see `swarm upgrade`".into());
-        }
-        Err(status) => return Err(status.into()),
-    };
+        .await?
+        .into_inner();
     let (mut asked, mut sent) = (BTreeSet::new(), BTreeSet::new());
     loop {
         let response = responses.message().await?;

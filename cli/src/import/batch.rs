@@ -121,6 +121,30 @@ pub struct Service {
 }
 
 impl Batch {
+    /// Whether the batch moves the same services as `shown`, and does nothing that `shown` lacks. It
+    /// may do less, because an earlier batch can have imported the objects that both use.
+    pub fn is_covered_by(&self, shown: &Self) -> bool {
+        fn is_subset<T>(own: &[T], all: &[T], is_same: impl Fn(&T, &T) -> bool) -> bool {
+            own.iter().all(|one| all.iter().any(|it| is_same(one, it)))
+        }
+        self.services.len() == shown.services.len()
+            && is_subset(&self.services, &shown.services, |a, b| {
+                a.source.id == b.source.id && a.source.spec == b.source.spec
+            })
+            && is_subset(&self.volumes, &shown.volumes, |a, b| {
+                let is_same = a.place == b.place && a.name == b.name && a.slots == b.slots;
+                is_same && (a.outcome == b.outcome || a.is_kept())
+            })
+            && is_subset(&self.detached, &shown.detached, |a, b| {
+                a.subject == b.subject
+            })
+            && is_subset(&self.networks, &shown.networks, |a, b| a.name() == b.name())
+            && is_subset(&self.configs, &shown.configs, |a, b| a == b)
+            && is_subset(&self.labels, &shown.labels, |a, b| {
+                a.place == b.place && a.added.iter().all(|(key, it)| b.added.get(key) == Some(it))
+            })
+    }
+
     /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
         self.services.is_empty()

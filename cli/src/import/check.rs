@@ -81,7 +81,7 @@ pub async fn survey_images(daemon: &Daemon, snapshot: &Snapshot) -> Survey {
 async fn unpulled(daemon: &Daemon, snapshot: &Snapshot) -> BTreeSet<String> {
     let is_missing = async |image: &Image| {
         for name in &image.repo_digests {
-            if in_registry(daemon, name, auth::for_image(name))
+            if in_registry(daemon, name, auth::for_query(name))
                 .await
                 .is_some()
             {

@@ -78,7 +78,8 @@ pub async fn images(daemon: &Daemon, batch: &Batch) -> Result {
         let shared = image(daemon, copy, false).await?.shared;
         if copy.share_as.as_ref().is_some_and(|it| adopted.insert(it)) {
             let failed = |status| place.failed(&format!("cannot share image {name}"), status);
-            let mut shared = shared.ok_or_else(|| failed(Status::unimplemented("")))?;
+            let mut shared =
+                shared.ok_or_else(|| failed(Status::internal("the node has not described it")))?;
             shared.labels.insert(DOCKER_ID.to_owned(), copy.id.clone());
             let request = AdoptImageRequest {
                 image: Some(shared),

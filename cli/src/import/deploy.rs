@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use swarm_proto::level::UpgradeNeeded;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
     CreateFileRequest, CreateNetworkRequest, CreateServiceRequest, FileSpec, GetNodeRequest,
@@ -29,17 +30,16 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn check(daemon: &Daemon, nodes: &[Node], batch: &mut Batch) {
     let mut volumes = std::mem::take(&mut batch.volumes);
     for volume in &mut volumes {
+        // Such a node may copy only a part of the volume.
+        let node = nodes.iter().find(|it| it.id == volume.place.node_id);
+        if let Some(node) = node.filter(|it| it.is_too_old()) {
+            batch.refuse(UpgradeNeeded::Node(node.hostname().to_owned()).to_string());
+            continue;
+        }
         match copy::volume(daemon, volume, ImportPass::Check, |_| {}).await {
             Ok(found) => {
                 (volume.outcome, volume.size) = (found.outcome(), found.total_bytes);
                 (volume.needed, volume.free) = (found.needed_bytes, found.free_bytes);
-                // An older node would leave the nested volumes out.
-                if volume.size > 0 && volume.free.is_none() && !volume.nested.is_empty() {
-                    let node = &volume.place.hostname;
-                    batch.refuse(format!(
-                        "node {node} is too old to copy anonymous volumes: upgrade its swarmd"
-                    ));
-                }
                 batch
                     .problems
                     .extend(copy::objection(volume, volume.outcome));

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use swarm_docker_api::common::read;
 use swarm_proto::v1::{CallDockerRequest, DockerEngine};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
@@ -29,12 +29,7 @@ pub struct Place {
 impl Place {
     /// Adds the host to the error of a request to it.
     pub fn failed(&self, what: &str, status: Status) -> Failure {
-        let why = match Failure::from(status) {
-            Failure::Daemon(status) if status.code() == Code::Unimplemented => {
-                "the node's swarmd is too old for imports; upgrade it".to_owned()
-            }
-            other => other.reason(),
-        };
+        let why = Failure::from(status).reason();
         format!("{what} on {}: {why}", self.hostname).into()
     }
 }

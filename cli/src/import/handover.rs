@@ -90,7 +90,10 @@ pub async fn stop_here(daemon: &Daemon, names: &BTreeSet<String>) -> Result {
     for service in daemon.services(Default::default()).await? {
         if names.contains(service.name()) {
             say(&format!("Removing service {}", service.name()));
-            let request = RemoveServiceRequest { r#ref: service.id };
+            let request = RemoveServiceRequest {
+                r#ref: service.id,
+                version: 0,
+            };
             match daemon.control().remove_service(request).await {
                 Err(status) if status.code() != Code::NotFound => return Err(status.into()),
                 _ => {}

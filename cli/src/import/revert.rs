@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use swarm_proto::confirmation;
 use swarm_proto::v1::{Mount, MountType, Node, NodeState};
 use swarm_proto::volume_record::is_built_in;
 
@@ -18,8 +19,11 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 
 /// The services to remove here, and those to start in Docker.
+#[derive(PartialEq)]
 pub struct Revert {
     here: BTreeSet<String>,
+    /// The fingerprints of those services.
+    fingerprints: BTreeSet<String>,
     in_docker: BTreeSet<String>,
     pins: Pins,
     warnings: BTreeSet<String>,
@@ -59,7 +63,10 @@ impl Revert {
                 format!("service {service} stays here and also uses volume {name}; revert it too to keep them on the same data")
             }));
         }
+        let services = snapshot.here.services.iter();
+        let removed = services.filter(|it| here.contains(it.name()));
         let mut revert = Self {
+            fingerprints: removed.map(confirmation::of_service).collect(),
             here,
             in_docker,
             pins: Pins::new(),

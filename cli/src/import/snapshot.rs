@@ -176,21 +176,31 @@ impl Snapshot {
     }
 
     /// Asks the registries for the images of these services, unless they exist here already.
-    pub async fn resolve_images(&mut self, daemon: &Daemon, names: &BTreeSet<String>, auth: bool) {
+    pub async fn resolve_images(
+        &mut self,
+        daemon: &Daemon,
+        names: &BTreeSet<String>,
+        auth: bool,
+    ) -> Result {
         let wanted = self
             .services
             .iter()
             .filter(|it| names.contains(it.name()) && !self.has(it));
         let images = BTreeSet::from_iter(wanted.map(|it| versions::pinned(&self.hosts, it)));
-        let resolve = async |image: String| {
-            let auth = auth.then(|| auth::for_image(&image)).flatten();
+        let mut queries = Vec::new();
+        for image in images {
+            let auth = if auth { auth::for_nodes(&image)? } else { None };
+            queries.push((image, auth));
+        }
+        let resolve = async |(image, auth): (String, Option<RegistryAuth>)| {
             let found = in_registry(daemon, &image, auth.clone()).await;
             found.map(|_| (image, auth))
         };
-        let found = stream::iter(images)
+        let found = stream::iter(queries)
             .map(resolve)
             .buffer_unordered(CONCURRENCY);
         self.pullable = found.filter_map(std::future::ready).collect().await;
+        Ok(())
     }
 
     /// Whether this cluster has a service with the name of Docker's.
@@ -249,10 +259,11 @@ pub async fn in_registry(
 }
 
 async fn pushed_images(daemon: &Daemon) -> Result<Vec<v1::ClusterImage>> {
-    match daemon.images().list_images(v1::ListImagesRequest {}).await {
-        Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),
-        listed => Ok(listed?.into_inner().images),
-    }
+    let listed = daemon
+        .images()
+        .list_images(v1::ListImagesRequest {})
+        .await?;
+    Ok(listed.into_inner().images)
 }
 
 async fn read_host(daemon: &Daemon, host: &mut Host) -> Result {

@@ -28,7 +28,7 @@ pub async fn pins(daemon: &Daemon, snapshot: &Snapshot, names: &BTreeSet<String>
     });
     let pin = async |source: &Source| {
         let image = source.image();
-        let now = snapshot::in_registry(daemon, image, auth::for_image(image)).await;
+        let now = snapshot::in_registry(daemon, image, auth::for_query(image)).await;
         let pin = versions::for_way_back(&snapshot.hosts, source, now.as_deref())?;
         Some((source.name().to_owned(), pin))
     };

@@ -30,7 +30,9 @@ pub async fn run(flags: Dashboard, daemon: &Daemon) -> Result {
         local.close_dashboard(CloseDashboardRequest {}).await?;
         return output::line("Dashboard stopped.");
     }
-    let needs_roles = flags.role != PersonRole::Admin || flags.name.is_some();
+    if flags.role != PersonRole::Admin || flags.name.is_some() {
+        daemon.check_level().await?;
+    }
     let request = OpenDashboardRequest {
         listen_addr: flags.listen.unwrap_or_default(),
         rights: Some(Rights {
@@ -40,10 +42,6 @@ pub async fn run(flags: Dashboard, daemon: &Daemon) -> Result {
         name: flags.name.unwrap_or_default(),
     };
     let opened = local.open_dashboard(request).await?.into_inner();
-    if needs_roles && opened.rights.is_none() {
-        // An older node ignores both fields, so its link is an anonymous admin login.
-        return Err("this manager's swarmd is too old for --role and --name; upgrade it, or use another manager".into());
-    }
     output::lines([
         opened.url.as_str(),
         "",

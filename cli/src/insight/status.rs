@@ -205,12 +205,10 @@ fn round_trips(report: &Report) -> Option<String> {
 
 fn add_finding(text: &mut Text, finding: &Finding) {
     let (severity, subject) = (word(finding.severity()), &finding.subject);
-    // A manager of an older release sends no code.
-    let code = match finding.code.as_str() {
-        "" => String::new(),
-        code => format!(" [{code}]"),
-    };
-    text.line(&format!("{severity}  {subject}: {}{code}", finding.text));
+    text.line(&format!(
+        "{severity}  {subject}: {} [{}]",
+        finding.text, finding.code
+    ));
     for line in &finding.details {
         text.line(&format!("      {line}"));
     }
@@ -284,6 +282,7 @@ mod tests {
             subject: "node h2".to_owned(),
             text: "is down".to_owned(),
             advice: "start it".to_owned(),
+            code: "node-down".to_owned(),
             ..Finding::default()
         };
         let printed = text(&Report {
@@ -293,7 +292,7 @@ mod tests {
             ..report
         });
         assert!(
-            printed.contains("\nerror  node h2: is down\n    start it\n"),
+            printed.contains("\nerror  node h2: is down [node-down]\n    start it\n"),
             "{printed}"
         );
         assert!(

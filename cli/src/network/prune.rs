@@ -1,6 +1,10 @@
 //! `swarm network prune`
 
-use swarm_proto::v1::{ListNetworksRequest, RemoveNetworkRequest};
+use std::collections::HashSet;
+
+use swarm_proto::confirmation::outdated_message;
+use swarm_proto::level::Gate;
+use swarm_proto::v1::{ListNetworksRequest, Network, RemoveNetworkRequest};
 use tonic::Code;
 
 use crate::daemon::Daemon;
@@ -19,21 +23,31 @@ pub struct Prune {
     filter: Vec<String>,
 }
 
-/// Prompts for confirmation, then removes every unused network.
+/// Removes the unused networks. After a prompt, removes only those that it has listed.
 pub async fn run(flags: Prune, daemon: &Daemon) -> Result {
     let given = ParsedFilters::parse(&flags.filter, &["label"])?;
-    if !flags.force
-        && !output::confirmed(
-            "WARNING! This will remove all custom networks not used by at least one service.",
-        )?
-    {
-        return Ok(());
-    }
     let request = ListNetworksRequest {
         filters: Some(given.common()),
+        unused: true,
         ..ListNetworksRequest::default()
     };
-    let all = daemon.networks(request).await?;
+    let all = daemon.networks(request.clone()).await?;
+    if !flags.force {
+        if daemon.check_level().await?.lacks(Gate::ConfirmedPlans) {
+            return Err("a manager is too old to list the unused networks: finish the upgrade, or use --force".into());
+        }
+        let names: Vec<&str> = all.iter().map(Network::name).collect();
+        let warning =
+            "WARNING! This will remove all custom networks not used by at least one service.";
+        if !output::confirmed_list(warning, &names)? {
+            return Ok(());
+        }
+        let current = daemon.networks(request).await?;
+        let unused: HashSet<&String> = current.iter().map(|it| &it.id).collect();
+        if let Some(changed) = all.iter().find(|it| !unused.contains(&it.id)) {
+            return Err(outdated_message(&format!("network {}", changed.name())).into());
+        }
+    }
     let mut removed = Vec::new();
     for network in all {
         let request = RemoveNetworkRequest {

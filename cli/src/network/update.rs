@@ -18,7 +18,7 @@ pub struct Update {
     subnet_add: Vec<String>,
     /// Add a policy rule 'FROM->TO[:PORT[-PORT][/udp]]', where each side is a service,
     /// container/NAME or *; once a rule exists, all other connections are denied
-    #[arg(long, alias = "allow-add", group = "change", value_name = "RULE")]
+    #[arg(long, group = "change", value_name = "RULE")]
     allow: Vec<String>,
     /// Remove a policy rule and close the connections that it allowed
     #[arg(long, group = "change", value_name = "RULE")]

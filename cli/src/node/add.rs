@@ -16,10 +16,7 @@ use std::path::PathBuf;
 use futures::{StreamExt as _, stream};
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::keyword::Keyword as _;
-use swarm_proto::task_state::is_terminal;
-use swarm_proto::v1::{
-    Cluster, InfoResponse, ListNodesRequest, ListTasksRequest, LocalState, NodeRole,
-};
+use swarm_proto::v1::{Cluster, InfoResponse, ListNodesRequest, LocalState, NodeRole};
 
 use self::archives::Archives;
 use self::machine::Machine;
@@ -50,7 +47,7 @@ pub struct Add {
     /// Interface, or for one machine the address, that it advertises to the other nodes
     #[arg(long, default_value = "", hide_default_value = true)]
     advertise_addr: String,
-    /// Encrypt all overlay traffic of a new swarm (default: if it spans public addresses or NAT)
+    /// Encrypt all overlay traffic of a new swarm (default: true)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     encrypt_overlays: Option<bool>,
     /// Do not test whether the machines reach each other on the swarm's ports
@@ -105,15 +102,8 @@ pub async fn run(flags: Add, target: &Target) -> Result {
     }
     // The first machine creates the cluster, so the others must be able to reach it.
     machines.sort_by_key(|machine| machine.is_behind_nat);
-    let (manager, roles) = plan(&flags, &machines, selected.as_ref())?;
-    let is_encrypted = match cluster.as_ref().zip(manager) {
-        Some((cluster, (daemon, _))) => will_encrypt(&flags, cluster, daemon, &survey).await?,
-        None => flags
-            .encrypt_overlays
-            .unwrap_or_else(|| survey.is_exposed()),
-    };
-    // The port test may have found a NAT that the managers cannot see.
-    let encrypt_overlays = flags.encrypt_overlays.or(is_encrypted.then_some(true));
+    let (_, roles) = plan(&flags, &machines, selected.as_ref())?;
+    let is_encrypted = will_encrypt(&flags, cluster.as_ref())?;
     let closed = closed_ports(&flags, &machines, &roles, &survey, is_encrypted);
     let needed = check(&flags, &machines, roles, data_port, closed, &mut archives).await?;
     let prepared = machines.iter_mut().zip(&needed);
@@ -126,7 +116,7 @@ pub async fn run(flags: Add, target: &Target) -> Result {
     let (manager, roles) = plan(&flags, &machines, selected.as_ref())?;
     check_members(&machines, manager).await?;
     let manager = manager.map(|(daemon, _)| daemon.clone());
-    let manager = enter(&flags, &machines, roles, manager, encrypt_overlays).await?;
+    let manager = enter(&flags, &machines, roles, manager).await?;
     context::finish(&machines, &manager, target, selected.as_ref()).await
 }
 
@@ -137,7 +127,6 @@ async fn enter(
     machines: &[Machine],
     roles: Vec<NodeRole>,
     mut manager: Option<Daemon>,
-    encrypt_overlays: Option<bool>,
 ) -> Result<Daemon> {
     for (machine, role) in machines.iter().zip(roles) {
         let word = role.word();
@@ -150,7 +139,7 @@ async fn enter(
                 manager.as_ref(),
                 role,
                 &flags.advertise_addr,
-                encrypt_overlays,
+                flags.encrypt_overlays,
             )
             .await?;
         let verb = if manager.is_some() {
@@ -288,27 +277,12 @@ async fn test_ports(
     })
 }
 
-/// Predicts whether an existing cluster encrypts all overlays once the machines have joined. Fails if
-/// the flag contradicts that.
-async fn will_encrypt(
-    flags: &Add,
-    cluster: &Cluster,
-    daemon: &Daemon,
-    survey: &Survey,
-) -> Result<bool> {
-    let is_on = match cluster.encrypt_overlays() {
-        Some(setting) => setting,
-        // The managers turn encryption on by themselves only while no overlay is in use.
-        None if cluster.encrypt_when_exposed && survey.is_exposed() => {
-            let request = ListTasksRequest {
-                with_one_offs: true,
-                ..ListTasksRequest::default()
-            };
-            daemon.tasks(request).await?.iter().all(|task| {
-                task.networks.is_empty() || task.node_id.is_empty() || is_terminal(task.state())
-            })
-        }
-        None => false,
+/// Returns whether the existing `cluster`, or else a new one, encrypts all overlays. Fails if the flag
+/// contradicts the setting of an existing cluster.
+fn will_encrypt(flags: &Add, cluster: Option<&Cluster>) -> Result<bool> {
+    let is_on = match cluster {
+        Some(cluster) => cluster.encrypt_overlays() == Some(true),
+        None => flags.encrypt_overlays.unwrap_or(true),
     };
     match flags.encrypt_overlays {
         Some(asked) if asked != is_on => Err(format!(
@@ -337,9 +311,6 @@ fn closed_ports(
                 "is behind NAT, where only encrypted networks work: run `swarm cluster update --encrypt-overlays`"
             }));
         }
-    }
-    if !is_encrypted && flags.encrypt_overlays.is_none() && survey.is_exposed() {
-        warnings.push("WARNING: overlay traffic will leave your private network unencrypted: run `swarm cluster update --encrypt-overlays`".to_owned());
     }
     let mut errors = survey.problems(&managers, is_encrypted);
     if flags.force {

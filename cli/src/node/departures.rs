@@ -370,7 +370,7 @@ fn held_by_volumes(
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::{ContainerSpec, Mount, MountType, TaskSpec};
+    use swarm_proto::v1::{Cause, ContainerSpec, Diagnosis, Mount, MountType, TaskSpec};
 
     use super::*;
     use crate::tasks::tests::task;
@@ -419,7 +419,14 @@ mod tests {
         let mut records = inventory(vec![data.clone()]);
         let mut node = records.nodes["id-h1"].clone();
         let error = "its volumes are on h1: no suitable node";
-        let tasks = [on_h1("a", 1), task("b", 1, 2, TaskState::Pending, error)];
+        let mut next = task("b", 1, 2, TaskState::Pending, error);
+        let reason = next
+            .status
+            .get_or_insert_default()
+            .reason
+            .get_or_insert_default();
+        reason.diagnosis = Some(Diagnosis::new(Cause::VolumesOnNode, "h1", ""));
+        let tasks = [on_h1("a", 1), next];
         assert!(
             leaving(&tasks)[0]
                 .line()

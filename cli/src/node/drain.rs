@@ -49,8 +49,7 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
     }
     let node = get(daemon, &flags.node).await?;
     if flags.move_volumes {
-        // Fail before changing the node if the managers are too old to move volumes.
-        inventory::active_moves(daemon).await?;
+        daemon.check_level().await?;
     }
     let own = daemon
         .tasks(ListTasksRequest {

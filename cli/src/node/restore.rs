@@ -9,19 +9,21 @@ use swarm_proto::v1::{
 };
 
 use crate::backup::location::{self, Access};
+use crate::backup::record::unseen::with_recorded;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output::{self, DryRunFormat};
 use crate::passphrase::Passphrase;
 use crate::recovery::running::Running;
 use crate::volume::inventory;
-use crate::volume::restore::{Archive, Plan};
+use crate::volume::restore::{Archive, Plan, Shown};
 
 /// Restore the volumes of a lost node onto other nodes, and start their tasks
 ///
 /// Use this if a node with volumes is lost for good, and a manager still works. Each volume gets its
 /// newest data: a standby, a backup, or a copy that a move has left on another node. If a newer copy is
-/// on a node that is down, the command shows both and asks; with --yes, it fails for that volume.
+/// on a node that is down, or a newer backup in another location, the command shows both and asks; with
+/// --yes, it fails for that volume.
 #[derive(clap::Args, Debug)]
 pub struct Restore {
     /// Do not prompt for confirmation
@@ -40,7 +42,7 @@ pub struct Restore {
     access: Access,
     /// Hostname or ID of a node that is down or removed, or has lost a volume
     node: String,
-    /// Directory or s3:// URL with the backups (default: that of the backup schedule)
+    /// Directory on this machine or s3:// URL with the backups (default: that of the backup schedule)
     #[arg(value_hint = clap::ValueHint::DirPath)]
     location: Option<String>,
 }
@@ -52,7 +54,9 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
         return dry_run(&flags, &plan, &id, daemon).await;
     }
     if !flags.yes && gives_data(&plan) {
+        let shown = Shown::of(daemon, &plan.steps).await?;
         confirm(name, &plan)?;
+        plan.check_unchanged(&shown).await?;
         plan.accept_choices();
     }
     let mut errors = archive.restore_images(daemon).await?;
@@ -109,7 +113,9 @@ async fn plan<'a>(flags: &Restore, id: &str, daemon: &'a Daemon) -> Result<(Arch
     };
     let plan = archive.plan(daemon, request).await?;
     let lacks_backups = unopened.is_some() || (!has_backups && !plan.steps.is_empty());
-    if lacks_backups && !gives_data(&plan) {
+    let needs_unopened =
+        unopened.is_some() && plan.steps.iter().any(|it| !it.newer_backup.is_empty());
+    if needs_unopened || (lacks_backups && !gives_data(&plan)) {
         let mut lines = Vec::from_iter(plan.steps.into_iter().map(|it| it.message));
         lines.extend(
             unopened
@@ -118,26 +124,7 @@ async fn plan<'a>(flags: &Restore, id: &str, daemon: &'a Daemon) -> Result<(Arch
         );
         return Err(Failure::Lines(lines));
     }
-    let why = unopened.map(|it| it.reason());
-    let mut steps = plan.steps.iter().filter(|_| !is_named);
-    if let Some(step) = steps.find(|it| !it.newer_backup.is_empty()) {
-        let (newer, copy) = (
-            &step.newer_backup,
-            step.data.clone().unwrap_or_default().source(),
-        );
-        return Err(match why {
-            Some(why) => format!(
-                "the backup {newer} is newer than the standby, but cannot be read: {why}; or use the older copy with `swarm volume adopt {} {}`",
-                copy.volume_name, copy.hostname
-            ),
-            None => format!(
-                "a newer backup than those in {} was written to {newer}: to use it, run the command on that host with its directory as the location; to use the older data, name another location",
-                archive.destination.show("")
-            ),
-        }
-        .into());
-    }
-    if let Some(why) = why {
+    if let Some(why) = unopened.map(|it| it.reason()) {
         output::warn(&format!("WARNING: going on without the backups: {why}"));
     }
     Ok((archive, plan))
@@ -160,15 +147,7 @@ async fn dry_run(flags: &Restore, plan: &Plan<'_>, id: &str, daemon: &Daemon) ->
 }
 
 fn confirm(name: &str, plan: &Plan<'_>) -> Result {
-    for step in &plan.steps {
-        output::line(&step.message)?;
-        if !step.newer_backup.is_empty() {
-            output::line(&format!(
-                "A newer backup was written to {}.",
-                step.newer_backup
-            ))?;
-        }
-    }
+    output::lines(plan.steps.iter().map(|it| &it.message))?;
     let has_choice = plan
         .steps
         .iter()
@@ -195,6 +174,13 @@ async fn open_backups(flags: &Restore, daemon: &Daemon) -> Result<Archive> {
     };
     let mut archive = Archive::empty(destination);
     archive.inventory = swarm_backup::inventory::read(&archive.destination).await?;
+    if flags.location.is_some() && archive.inventory.is_empty() {
+        let failure = format!(
+            "{} has no file of a backup: name the location of the backups, or omit it",
+            archive.destination.show("")
+        );
+        return Err(with_recorded(failure.into(), &archive.destination, daemon).await);
+    }
     if !archive.inventory.volumes.is_empty() || !archive.inventory.images.is_empty() {
         archive.keys = flags.passphrase.for_reading()?;
     }

@@ -1,7 +1,6 @@
 //! The client of `NodeLocal.PortForward`: one TCP connection to a task.
 
 use futures::StreamExt as _;
-use swarm_proto::cause::is_unknown_method;
 use swarm_proto::v1::{PortForwardRequest, PortForwardResponse};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -48,14 +47,7 @@ impl Tunnel {
         let response = daemon
             .local()
             .port_forward(ReceiverStream::new(queue))
-            .await;
-        let response = response.map_err(|status| if is_unknown_method(&status) {
-            Failure::from(format!(
-                "the node of task {task} is too old for port-forward: upgrade it with `swarm upgrade`"
-            ))
-        } else {
-            Failure::from(status)
-        })?;
+            .await?;
         Ok(Self {
             requests,
             responses: response.into_inner(),

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use swarm_proto::level::RESTORES;
 use swarm_proto::v1::{Node, NodeRole, NodeSpec, NodeState, ObjectKind, RemoveNodeRequest};
 
 use crate::daemon::Daemon;
@@ -129,12 +128,16 @@ fn labels_of(node: &Node) -> impl Iterator<Item = (&String, &String)> {
 /// renews a node's certificate and connections, so no volume is sent meanwhile.
 pub(super) async fn promote(daemon: &Daemon, former: &[Node]) -> Result {
     let is_manager = |spec: &NodeSpec| spec.desired_role() == NodeRole::Manager;
-    let (nodes, mut awaited) = (inventory::nodes(daemon).await?, Vec::new());
+    let (nodes, info) = tokio::try_join!(inventory::nodes(daemon), daemon.info())?;
+    let mut awaited = Vec::new();
     for node in nodes
         .values()
         .filter(|it| it.is_ready() && namesake(former, it).is_some_and(is_manager))
     {
-        if node.feature_level() < RESTORES {
+        if node
+            .reported_level()
+            .is_some_and(|level| level < info.feature_level)
+        {
             let name = node.hostname();
             output::warn(&format!(
                 "WARNING: the swarmd on {name} is too old to manage the restored swarm: upgrade it, and run `swarm node promote {name}`"

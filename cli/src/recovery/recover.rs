@@ -1,6 +1,7 @@
 //! `swarm recover`
 
 use serde_json::{Value, json};
+use swarm_proto::confirmation::outdated_message;
 use swarm_proto::v1::{
     AcceptRequest, AdoptRequest, Adopted, NodeAddresses, Nothing, RecoverRequest, Replica,
     RestoreRequest, SurveyResponse,
@@ -312,11 +313,28 @@ async fn recover_quorum(flags: Recover, daemon: &Daemon) -> Result {
         }
         objection if flags.dry_run => return output::line(objection),
         _ if flags.force => {}
-        "" if flags.yes || output::confirmed(SOLE_MANAGER_WARNING)? => {}
+        "" if flags.yes => {}
+        "" if output::confirmed(SOLE_MANAGER_WARNING)? => check_unchanged(&survey, daemon).await?,
         "" => return Err("Nothing was changed. Use --yes to skip the confirmation.".into()),
         objection => return Err(objection.into()),
     }
     begin_epoch(flags.addresses.into(), flags.force, daemon).await
+}
+
+/// Fails if other managers are reachable than in the `shown` survey, or if they have other objects.
+async fn check_unchanged(shown: &SurveyResponse, daemon: &Daemon) -> Result {
+    let facts = |survey: &SurveyResponse| -> Vec<Value> {
+        let replicas = survey.replicas.iter();
+        replicas
+            .map(|it| json!([it.node_id, it.error.is_empty(), it.epoch, it.objects]))
+            .collect()
+    };
+    let current = daemon.recovery().survey(Nothing {}).await?.into_inner();
+    if facts(&current) == facts(shown) {
+        Ok(())
+    } else {
+        Err(outdated_message("the state of the managers").into())
+    }
 }
 
 /// Makes this node the only manager and starts a new epoch (the cluster's generation, which changes

@@ -1,6 +1,5 @@
 //! `swarm restore`
 
-use std::path::Path;
 use std::time::Instant;
 
 use swarm_backup::destination::Destination;
@@ -93,7 +92,10 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     let is_file = if location::is_url(file) {
         name == CLUSTER_FILE || StateFile::parse(&name).is_some() || name.ends_with(".backup")
     } else {
-        !Path::new(file).is_dir()
+        let found = std::fs::metadata(file).map_err(|error| {
+            format!("cannot read {file}: {error}; a path is read on the machine that runs this command, also with -H")
+        })?;
+        !found.is_dir()
     };
     if !is_file {
         let destination = location::open(file, &flags.access, Some(daemon)).await?;

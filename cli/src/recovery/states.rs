@@ -134,6 +134,7 @@ pub(super) async fn inspect(
             Err(error) => Err(error.to_string().into()),
         };
         match found {
+            // A node outside a swarm reports no level, so only this shows that it ignores the flag.
             Ok(found) if rehearse && !found.get_ref().rehearsal => {
                 return Err("this swarmd is too old for --rehearse: upgrade it".into());
             }

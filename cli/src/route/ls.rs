@@ -52,7 +52,7 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
     if !listed.missing.is_empty() && !flags.format.quiet {
         let nodes = listed.missing.join(", ");
         output::warn(&format!(
-            "the requests to these nodes are not counted, because they do not respond or run an older swarmd: {nodes}"
+            "the requests to these nodes are not counted, because they do not respond: {nodes}"
         ));
     }
     let rows: Vec<Row> = listed.routes.iter().map(|it| row(it, now())).collect();

@@ -4,7 +4,7 @@ use swarm_proto::rollout::Awaited;
 use swarm_proto::v1::CreateServiceRequest;
 
 pub use super::flags::Create;
-use super::{features, image, progress, spec};
+use super::{image, progress, spec};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::{output, volume_warnings};
@@ -12,8 +12,12 @@ use crate::{output, volume_warnings};
 /// Creates the service and, unless detached, waits until it has converged.
 pub async fn run(flags: Create, daemon: &Daemon) -> Result {
     let mut spec = spec::create(&flags)?;
-    features::check(daemon, &spec).await?;
-    let findings = image::pin(daemon, &mut spec, None, (&flags.common).into()).await?;
+    let (level, findings) = tokio::join!(
+        daemon.check_level(),
+        image::pin(daemon, &mut spec, None, (&flags.common).into()),
+    );
+    level?.check_service(&spec)?;
+    let findings = findings?;
     let response = daemon
         .control()
         .create_service(CreateServiceRequest { spec: Some(spec) })

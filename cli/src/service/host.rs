@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use swarm_flag_values::{
-    each, generic_resources, gpus, key_values, keyword, service_device, ulimit,
+    each, generic_resources, gpus, key_values, keyword, security_option, service_device, ulimit,
 };
 use swarm_proto::cron::CronSchedule;
 use swarm_proto::v1::service_mode::Mode;
@@ -66,14 +66,14 @@ pub(super) fn set(
             host.privileged = privileged;
         }
         if !flags.security_opt.is_empty() {
-            host.security_options.clone_from(&flags.security_opt);
+            host.security_options = each(&flags.security_opt, security_option)?;
         }
         Ok(())
     })
 }
 
 /// Edits the task's host options. Stores `None` if all options have their default values, so that
-/// the service can also run on older swarmd releases, which do not support host options.
+/// equal settings give equal specs.
 fn change(
     task: &mut TaskSpec,
     write: impl FnOnce(&mut HostOptions) -> Result<(), String>,

@@ -114,7 +114,7 @@ async fn resolve_for_nodes(
         }
         Err(error) => error,
     };
-    let Some(own) = auth::for_image(image) else {
+    let Some(own) = auth::for_query(image) else {
         return Err(error);
     };
     let found = resolve(daemon, service, image, Some(own), REGISTRY_TIMEOUT).await?;
@@ -140,19 +140,20 @@ async fn is_on_no_node(daemon: &Daemon, image: &str) -> bool {
 }
 
 /// Stores the user's credentials for the image's registry in the spec, or warns if there are none.
-pub fn attach_credentials(spec: &mut ServiceSpec) {
+pub fn attach_credentials(spec: &mut ServiceSpec) -> std::result::Result<(), String> {
     let container = spec
         .task
         .get_or_insert_default()
         .container
         .get_or_insert_default();
-    container.pull_auth = auth::for_image(&container.image);
+    container.pull_auth = auth::for_nodes(&container.image)?;
     if container.pull_auth.is_none() {
         output::warn_once(&format!(
             "--with-registry-auth found no credentials for {}: run `docker login` as this user",
             auth::registry(&container.image)
         ));
     }
+    Ok(())
 }
 
 /// Queries the registry for the image's digest and platforms, and writes them into the spec. Leaves
@@ -168,7 +169,7 @@ pub async fn pin(
     options: Options,
 ) -> Result<Findings> {
     if options.with_registry_auth {
-        attach_credentials(spec);
+        attach_credentials(spec)?;
     }
     let service = spec.name().to_owned();
     let task = spec.task.get_or_insert_default();

@@ -290,16 +290,6 @@ impl<'a> Printer<'a> {
         &self.objects[id]
     }
 
-    /// Looks up a task's slot, which older daemons do not send with its log. Returns 0 for none.
-    async fn slot(&mut self, task: &str, service: &str) -> u64 {
-        let found = self.engine.call(ApiRequest::get(&["tasks", task])).await;
-        let found: Value = found.unwrap_or_default();
-        // The Docker API numbers a replicated job's slots from 0, but task names count from 1.
-        let of_job = !found["JobIteration"].is_null()
-            && !self.object("services", service).await["Spec"]["Mode"]["ReplicatedJob"].is_null();
-        found["Slot"].as_u64().unwrap_or(0) + u64::from(of_job)
-    }
-
     /// Returns the prefix for the task in `details`, e.g. "web.1.ljtaig2nvh8v@h1".
     async fn task(&mut self, details: &str, fallback: &str) -> String {
         let (details, slot) = split_slot(details);
@@ -337,11 +327,7 @@ impl<'a> Printer<'a> {
                 called.clone_into(&mut host);
             }
         }
-        let slot = match slot {
-            Some(slot) => slot.to_owned(),
-            None => self.slot(&task, &service).await.to_string(),
-        };
-        let position = if slot == "0" { node } else { slot };
+        let position = slot.filter(|slot| *slot != "0").unwrap_or(&node);
         name = format!("{name}.{position}");
         if !self.flags.no_task_ids {
             name = format!("{name}.{}", short(&task));

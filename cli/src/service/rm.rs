@@ -17,7 +17,10 @@ pub struct Rm {
 /// Removes each service, continuing after errors.
 pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
     list::each(&flags.services, async |name| {
-        let request = RemoveServiceRequest { r#ref: name.into() };
+        let request = RemoveServiceRequest {
+            r#ref: name.into(),
+            version: 0,
+        };
         Ok(warned(daemon.control().remove_service(request).await?))
     })
     .await

@@ -7,7 +7,7 @@ use std::io::{IsTerminal as _, stdin, stdout};
 use std::pin::pin;
 
 use serde_json::Value;
-use swarm_proto::cause::{is_unknown_method, of_start_error};
+use swarm_proto::cause::of_start_error;
 use swarm_proto::one_off::RENEWAL;
 use swarm_proto::task_model::is_wanted;
 use swarm_proto::task_state::is_terminal;
@@ -84,7 +84,7 @@ impl Run {
             spec: Some(OneOffSpec {
                 command,
                 args,
-                env: environment(&self.env, |name| std::env::var(name).ok()),
+                env: environment(&self.env, swarm_flag_values::variable)?,
                 user: self.user,
                 dir: self.workdir,
                 ..OneOffSpec::default()
@@ -121,12 +121,7 @@ struct Session<'a> {
 impl<'a> Session<'a> {
     async fn create(request: CreateRunRequest, daemon: &'a Daemon) -> Result<Self> {
         let (tty, input) = (request.tty, request.stdin);
-        let id = match daemon.control().create_run(request).await {
-            Err(status) if is_unknown_method(&status) => {
-                return Err("this manager is too old for one-off tasks: upgrade its swarmd".into());
-            }
-            created => created?.into_inner().id,
-        };
+        let id = daemon.control().create_run(request).await?.into_inner().id;
         let resize = ["swarm", "runs", id.as_str(), "resize"]
             .map(str::to_owned)
             .to_vec();

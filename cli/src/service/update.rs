@@ -16,7 +16,8 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
         return rollback::run(to_rollback(flags)?, daemon).await;
     }
     resolve_networks(&mut flags, daemon).await?;
-    let old = get(daemon, &flags.service).await?.spec.unwrap_or_default();
+    let (old, level) = tokio::try_join!(get(daemon, &flags.service), daemon.check_level())?;
+    let old = old.spec.unwrap_or_default();
     warn_of_unmatched(&old, &mut flags, daemon).await?;
     // Prepare the image once, outside the retry loop, since the registry may be slow.
     let mut prepared: Option<ServiceSpec> = None;
@@ -28,7 +29,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
             wanted.task.get_or_insert_default().placement = None;
             findings = image::pin(daemon, wanted, Some(&old), (&flags.common).into()).await?;
         } else {
-            image::attach_credentials(wanted);
+            image::attach_credentials(wanted)?;
         }
     }
     let service = change(daemon, &flags.service, |service: &Service| {
@@ -39,9 +40,10 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
         let applies = |prepared| flags.image.is_some() || image_of(prepared) == image_of(&old);
         match &prepared {
             Some(prepared) if applies(prepared) => image::take(&mut new, prepared),
-            Some(_) => image::attach_credentials(&mut new),
+            Some(_) => image::attach_credentials(&mut new)?,
             None => {}
         }
+        level.check_service(&new)?;
         Ok(new)
     })
     .await?;
@@ -70,7 +72,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
 
 /// Replaces the networks' names in `flags` with their IDs, by which the spec refers to them.
 async fn resolve_networks(flags: &mut Update, daemon: &Daemon) -> Result {
-    let others = |name: &&mut String| !["host", "bridge"].contains(&name.as_str());
+    let others = |name: &&mut String| !["host", "none", "bridge"].contains(&name.as_str());
     for name in flags.network_rm.iter_mut().filter(others) {
         let found = daemon.network(name, false).await?;
         *name = found.network.unwrap_or_default().id;

@@ -26,13 +26,12 @@ fn at(build: &Build, message: String) -> String {
 
 /// Returns the builds that can run on this machine. A service that names its image uses the
 /// registry's if it cannot be built, as it does with `docker stack deploy`.
-pub async fn possible(daemon: &Daemon, mut builds: ByService<Build>) -> Result<ByService<Build>> {
+pub fn possible(mut builds: ByService<Build>) -> Result<ByService<Build>> {
     if builds.is_empty() {
         return Ok(builds);
     }
-    let is_too_old = daemon.info().await?.feature_level < swarm_proto::level::IMAGES;
-    let too_old = is_too_old.then(|| "the managers are too old to store images".to_owned());
-    let (obstacle, mut errors) = (too_old.or_else(|| docker::check().err()), Vec::new());
+    let obstacle = docker::check().err();
+    let mut errors = Vec::new();
     builds.retain(|_, build| build.is_deployed || obstacle.is_none());
     builds.retain(|_, build| {
         let missing = build.directory().filter(|path| !path.is_dir());

@@ -3,34 +3,75 @@
 use std::collections::BTreeSet;
 
 use swarm_compose::{Problem, Stack};
+use swarm_proto::level::Gate;
 use swarm_proto::v1::{InfoResponse, ServiceSpec};
 use tonic::Code;
 
 use super::files::to_failure;
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::level::ClusterLevel;
 use crate::output;
-use crate::service::features;
 use crate::volume::inventory;
 
 /// Fails if the cluster cannot run the stack `name`, and otherwise prints the stack's warnings.
 pub async fn run(daemon: &Daemon, name: &str, stack: &Stack) -> Result {
     for spec in &stack.services {
-        features::check(daemon, spec).await?;
+        keeps_its_networks(daemon, spec).await?;
     }
-    let mut missing = Vec::new();
-    for (network, problem) in &stack.external {
-        let found = daemon.network(network, false).await;
-        if found.is_err_and(|failure| failure.has_code(Code::NotFound)) {
-            missing.push(problem.clone());
+    let mut problems = Vec::new();
+    for (name, errors) in &stack.external {
+        match daemon.network(name, false).await {
+            Ok(found) => {
+                let spec = found.network.and_then(|network| network.spec);
+                if !spec.is_some_and(|spec| spec.internal) {
+                    problems.extend(errors.not_internal.clone());
+                }
+            }
+            Err(failure) if failure.has_code(Code::NotFound) => {
+                problems.push(errors.missing.clone())
+            }
+            Err(failure) if errors.not_internal.is_some() => return Err(failure),
+            // The managers check that the network exists and may be used.
+            Err(_) => {}
         }
     }
-    if !missing.is_empty() {
-        return Err(to_failure(&missing));
+    if !problems.is_empty() {
+        return Err(to_failure(&problems));
     }
     stack.warnings.iter().for_each(|text| output::warn(text));
     warn_about_local_binds(daemon, name, stack).await?;
     warn_about_external_volumes(daemon, &stack.external_volumes).await;
+    Ok(())
+}
+
+/// Fails if `network_mode: bridge` would take a deployed service off its networks. Docker Swarm
+/// ignores that key, so a file may have it although other services reach this one by name.
+async fn keeps_its_networks(daemon: &Daemon, spec: &ServiceSpec) -> Result {
+    let is_detached = |spec: &ServiceSpec| spec.task.iter().all(|task| task.networks.is_empty());
+    let has_mode = spec.task.iter().any(|task| !task.network_mode().is_empty());
+    if has_mode || !is_detached(spec) {
+        return Ok(());
+    }
+    let name = spec.name();
+    match crate::service::get(daemon, name).await {
+        Ok(deployed) if !deployed.spec.iter().all(is_detached) => Err(format!(
+            "service {name} is attached to a network, and `network_mode: bridge` would take it off: to keep it attached, remove that key; to take it off, first run `swarm service update --network-rm NETWORK {name}`"
+        )
+        .into()),
+        Err(failure) if !failure.has_code(Code::NotFound) => Err(failure),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if a manager may misread a service, or prune the objects of profiles that are not enabled.
+pub fn for_level(level: ClusterLevel, stack: &Stack, prune: bool) -> Result {
+    for spec in &stack.services {
+        level.check_service(spec)?;
+    }
+    if prune && !stack.disabled.is_empty() && level.lacks(Gate::ConfirmedPlans) {
+        return Err("--prune would remove the services of the profiles that are not enabled, because a manager is too old to keep them: finish the upgrade, enable those profiles, or deploy without --prune".into());
+    }
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use swarm_proto::v1::{StackAction, StackHead, StackPlan};
 use super::files::{self, Files};
 use super::prepare::{Images, Preparation};
 use super::wait::Waiting;
-use super::{checks, errors, history, plan, urls};
+use super::{checks, errors, plan, urls};
 use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::failure::Result;
@@ -20,7 +20,7 @@ use crate::retry;
 pub struct Deploy {
     #[command(flatten)]
     files: Files,
-    /// Prune services, networks, secrets and configs that are no longer in the file
+    /// Prune services, networks, secrets and configs that the file does not declare, for any profile
     #[arg(long)]
     prune: bool,
     /// Show the planned changes without applying them
@@ -67,18 +67,23 @@ pub fn with_safe_default(arg: clap::Arg) -> clap::Arg {
 pub async fn run(mut flags: Deploy, defaults: Defaults, target: &Target) -> Result {
     flags.images.check()?;
     if defaults == Defaults::Safe {
-        flags.files.follow_compose_settings();
+        flags.files.follow_compose_settings()?;
     }
     let (name, mut stack) = flags.load()?;
     let daemon = &Daemon::connect(target).await?;
     let head = StackHead {
         name: name.clone(),
         prune: flags.prune,
+        disabled: stack.disabled.clone(),
         dry_run: flags.dry_run,
         timeout: flags.waiting.timeout(),
-        rollback_on_failure: flags.rolls_back(defaults, daemon, &name).await?,
+        rollback_on_failure: flags
+            .rollback_on_failure
+            .unwrap_or(defaults == Defaults::Safe),
     };
-    checks::run(daemon, &name, &stack).await?;
+    let (level, checked) = tokio::join!(daemon.check_level(), checks::run(daemon, &name, &stack));
+    checks::for_level(level?, &stack, flags.prune)?;
+    checked?;
     let preparation = Preparation {
         daemon,
         name: &name,
@@ -105,39 +110,18 @@ pub async fn run(mut flags: Deploy, defaults: Defaults, target: &Target) -> Resu
 }
 
 impl Deploy {
-    /// Returns the stack's name and its specs.
+    /// Returns the stack's name and its specs, and prints from which files they come.
     fn load(&mut self) -> Result<(String, Stack)> {
         self.files.discover()?;
-        if let Some(name) = &self.stack {
-            let stack = self.files.load(|input| compose::load(name, input))?;
-            return Ok((name.clone(), stack));
-        }
-        let (name, stack) = self.files.load_project()?;
-        if !self.waiting.quiet {
-            output::warn(&format!("Stack {name}, from {}", self.files.names()));
-        }
+        let (name, stack) = match &self.stack {
+            Some(name) => (
+                name.clone(),
+                self.files.load(|input| compose::load(name, input))?,
+            ),
+            None => self.files.load_project()?,
+        };
+        output::warn(&format!("Stack {name}, from {}", stack.origin));
         Ok((name, stack))
-    }
-
-    /// Returns whether the managers are to revert a failed deployment. Older ones cannot, which is
-    /// an error if the flag asks for it, and a warning if it is only the default.
-    async fn rolls_back(&self, defaults: Defaults, daemon: &Daemon, stack: &str) -> Result<bool> {
-        if !self
-            .rollback_on_failure
-            .unwrap_or(defaults == Defaults::Safe)
-        {
-            return Ok(false);
-        }
-        if history::get(daemon, stack).await?.records_outcomes {
-            return Ok(true);
-        }
-        if self.rollback_on_failure.is_some() {
-            return Err("--rollback-on-failure needs a newer swarmd on every manager: upgrade them, or deploy without it".into());
-        }
-        output::warn(
-            "WARNING: if this deployment fails, it is not rolled back: that needs a newer swarmd on every manager",
-        );
-        Ok(false)
     }
 
     fn show_dry_run(&self, plan: &StackPlan, has_builds: bool) -> Result {

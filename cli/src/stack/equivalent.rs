@@ -3,8 +3,7 @@
 
 use ipnet::IpNet;
 use swarm_proto::defaults::{PUBLISHED_FIRST, PUBLISHED_LAST};
-use swarm_proto::difference::keep_spelling;
-use swarm_proto::settings::NetworkNames;
+use swarm_proto::hidden;
 use swarm_proto::v1::{
     LogDriver, Network, NetworkSpec, PortConfig, PublishMode, PullPolicy, ServiceSpec, TaskSpec,
 };
@@ -12,16 +11,19 @@ use swarm_proto::v1::{
 use super::{IMAGE, SLOT_NODES};
 
 /// Gives `new`, whose image is already pinned, what `swarm import` has added to the deployed spec
-/// `old`, and each part of it that has the same meaning.
-pub fn keep(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn NetworkNames) {
+/// `old`. The managers keep the spelling of the parts that have the same meaning.
+pub fn keep(old: &ServiceSpec, new: &mut ServiceSpec) {
     let is_from_docker = !old.docker_extra.is_empty();
     if is_from_docker {
         keep_pin(old, new);
     }
     if let (Some(old), Some(new)) = (&old.task, &mut new.task) {
-        keep_if(&old.log_driver, &mut new.log_driver, |driver| {
-            driver.map(effective)
-        });
+        // The managers may have hidden the values of the options from this user.
+        if hidden::placeholders(old).is_empty() {
+            keep_if(&old.log_driver, &mut new.log_driver, |driver| {
+                driver.map(effective)
+            });
+        }
         if is_from_docker {
             keep_image_details(old, new);
         }
@@ -37,13 +39,6 @@ pub fn keep(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn NetworkNames) 
     if let (Some(old), Some(new)) = (&old.endpoint, &mut new.endpoint) {
         keep_port_numbers(&old.ports, &mut new.ports);
     }
-    // Older managers do not keep the spelling themselves. A stack file has names for IDs.
-    let mut old = old.clone();
-    for container in old.task.iter_mut().flat_map(|task| &mut task.container) {
-        let files = container.secrets.iter_mut().chain(&mut container.configs);
-        files.for_each(|file| file.id = std::mem::take(&mut file.name));
-    }
-    keep_spelling(&old, new, names);
 }
 
 /// Keeps the exact image that the service has, if its file names the same one as before, and neither
@@ -143,6 +138,7 @@ fn keep_port_numbers(old: &[PortConfig], new: &mut [PortConfig]) {
 mod tests {
     use serde_json::{Value, json};
     use swarm_docker_api::swarm::service_spec::from_request;
+    use swarm_proto::difference::keep_spelling;
 
     use super::*;
 
@@ -168,7 +164,8 @@ mod tests {
         let labels = &mut old.annotations.get_or_insert_default().labels;
         labels.insert(SLOT_NODES.to_owned(), "1=n2".to_owned());
         let mut new = spec(json!(["A=y", "A1=x"]), json!(["db", "sql"]), "", 0);
-        keep(&old, &mut new, &Vec::new());
+        keep(&old, &mut new);
+        keep_spelling(&old, &mut new, &Vec::new());
         assert_eq!(new, old);
     }
 
@@ -192,7 +189,7 @@ mod tests {
             ("own:2", PullPolicy::Unspecified),
         ] {
             let mut new = with(image, PullPolicy::Unspecified);
-            keep(&old, &mut new, &Vec::new());
+            keep(&old, &mut new);
             assert_eq!(new.task, with(image, policy).task);
         }
     }
@@ -215,7 +212,7 @@ mod tests {
             ("app:2", "app:2", "app:2"),
         ] {
             let mut new = with(written, image);
-            keep(&old, &mut new, &Vec::new());
+            keep(&old, &mut new);
             assert_eq!(new.container().unwrap().image, expected);
         }
     }
@@ -245,7 +242,8 @@ mod tests {
         let old = spec(json!(["A=1", "A=2"]), json!(["db"]), "local", 8080);
         let wanted = spec(json!(["A=2", "A=1"]), json!(["db", "sql"]), "nfs", 0);
         let mut new = wanted.clone();
-        keep(&old, &mut new, &Vec::new());
+        keep(&old, &mut new);
+        keep_spelling(&old, &mut new, &Vec::new());
         assert_eq!(new, wanted);
     }
 }

@@ -11,11 +11,13 @@ const KEYS: [&str; 3] = [metadata::OBJECT_KIND, metadata::OBJECT, metadata::FIEL
 
 /// The flags that managers' errors mention, and how a Compose file says the same. A longer flag
 /// precedes its prefixes.
-const FLAGS: [(&str, &str); 13] = [
+const FLAGS: [(&str, &str); 15] = [
     ("--mode replicated-job", "`mode: replicated-job`"),
     ("--mode global-job", "`mode: global-job`"),
-    ("--network none", "the network none"),
+    ("--network none", "`network_mode: none`"),
     ("--security-opt", "`security_opt`"),
+    ("--privileged", "`privileged`"),
+    ("--cap-drop", "`cap_drop`"),
     ("--endpoint-mode", "`endpoint_mode`"),
     ("--constraint", "`constraints`"),
     ("--internal", "`internal: true`"),
@@ -35,7 +37,7 @@ pub fn located(failure: Failure, places: &Places) -> Failure {
     let message = in_compose_terms(status.message());
     let value = |key| metadata::values(status.metadata(), key).concat();
     let [kind, name, field] = KEYS.map(value);
-    // Managers of earlier releases send no metadata.
+    // Not every error has metadata.
     let problem = places
         .locate(&kind, &name, &field, &message)
         .or_else(|| places.locate_by_message(&message));

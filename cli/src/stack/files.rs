@@ -1,7 +1,8 @@
 //! Reads the Compose files that the flags select, and `swarm stack config`.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
+use std::env::VarError;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
@@ -54,7 +55,8 @@ impl Files {
         if !self.compose_file.is_empty() {
             return Ok(());
         }
-        let found = self.load(|input| compose::discover(input, &Path::is_file))?;
+        let exists = |path: &Path| path.symlink_metadata().is_ok();
+        let found = self.load(|input| compose::discover(input, &exists))?;
         found.warnings.iter().for_each(|text| output::warn(text));
         self.compose_file = found.files;
         self.env_file = found.env_files;
@@ -62,35 +64,30 @@ impl Files {
     }
 
     /// Takes the files of variables from Compose's settings, unless the flags name some.
-    pub fn follow_compose_settings(&mut self) {
+    pub fn follow_compose_settings(&mut self) -> Result {
         if !self.env_file.is_empty() {
-            return;
+            return Ok(());
         }
-        let setting = |name| std::env::var(name).unwrap_or_default();
+        let setting = |name| {
+            let value = std::env::var_os(name).unwrap_or_default();
+            value.to_string_lossy().into_owned()
+        };
         let listed = setting("COMPOSE_ENV_FILES");
-        let is_disabled = setting("COMPOSE_DISABLE_ENV_FILE").to_lowercase();
         if !listed.is_empty() {
             self.env_file = listed.split(',').map(PathBuf::from).collect();
-        } else if matches!(is_disabled.as_str(), "1" | "t" | "true") {
-            self.env_file = vec![PathBuf::from("/dev/null")];
+            return Ok(());
         }
+        match setting("COMPOSE_DISABLE_ENV_FILE").to_lowercase().as_str() {
+            "1" | "t" | "true" => self.env_file = vec![PathBuf::from("/dev/null")],
+            "" | "0" | "f" | "false" => {}
+            _ => return Err("COMPOSE_DISABLE_ENV_FILE must be true or false".into()),
+        }
+        Ok(())
     }
 
     /// Loads the stack, and names it as `docker compose` does.
     pub fn load_project(&self) -> Result<(String, compose::Stack)> {
         self.load(|input| compose::load_project(input, &as_entered))
-    }
-
-    /// Lists the Compose files for a message.
-    pub fn names(&self) -> String {
-        let here = std::env::current_dir().unwrap_or_default();
-        let name = |path: &PathBuf| {
-            path.strip_prefix(&here)
-                .unwrap_or(path)
-                .display()
-                .to_string()
-        };
-        Vec::from_iter(self.compose_file.iter().map(name)).join(", ")
     }
 
     /// Calls `load` with the files, the shell's variables and the profiles.
@@ -106,14 +103,28 @@ impl Files {
             None => vec![path.clone()],
         };
         let files: Vec<PathBuf> = self.compose_file.iter().flat_map(split).collect();
+        let undecodable = OnceCell::new();
+        let variable = |name: &str| {
+            let value = std::env::var(name);
+            if let Err(VarError::NotUnicode(_)) = value {
+                undecodable.get_or_init(|| name.to_owned());
+            }
+            value.ok()
+        };
         let loaded = load(&compose::Input {
             files: &files,
             current_dir: &current_dir,
-            env: &|name| std::env::var(name).ok(),
+            env: &variable,
             env_files: &self.env_file,
             profiles: &self.profile,
             read: &|path| self.read_once(path),
         });
+        if let Some(name) = undecodable.get() {
+            return Err(format!(
+                "the shell's variable {name} is not valid UTF-8: set it again, or unset it"
+            )
+            .into());
+        }
         loaded.map_err(|problems| to_failure(&problems))
     }
 
@@ -144,7 +155,7 @@ pub fn to_failure(problems: &[compose::Problem]) -> Failure {
 /// Prints the merged Compose file.
 pub fn config(mut flags: Config) -> Result {
     if flags.files.compose_file.is_empty() {
-        flags.files.follow_compose_settings();
+        flags.files.follow_compose_settings()?;
     }
     flags.files.discover()?;
     let merged = flags.files.load(compose::merged)?;
@@ -158,7 +169,12 @@ pub fn config(mut flags: Config) -> Result {
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let file: Box<dyn Read> = match path.to_str() {
         Some("-") => Box::new(io::stdin()),
-        _ => Box::new(std::fs::File::open(path)?),
+        _ => match std::fs::File::open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && path.is_symlink() => {
+                return Err(io::Error::other(compose::DanglingLink));
+            }
+            file => Box::new(file?),
+        },
     };
     // Bound the read: a pipe or a device may be endless.
     let mut text = Vec::new();

@@ -9,14 +9,15 @@ use crate::image::pull::tagged;
 use crate::service::image;
 
 /// Stores the user's credentials for each hook image that the service's do not cover.
-pub fn attach_credentials(spec: &mut ServiceSpec) {
+pub fn attach_credentials(spec: &mut ServiceSpec) -> Result {
     let covered = spec.container().filter(|it| it.pull_auth.is_some());
     let covered = covered.map(|it| it.image.clone()).unwrap_or_default();
     for hook in &mut spec.task.get_or_insert_default().pre_start {
         if !hook.image.is_empty() && !hook.has_registry_of(&covered) {
-            hook.pull_auth = auth::for_image(&hook.image);
+            hook.pull_auth = auth::for_nodes(&hook.image)?;
         }
     }
+    Ok(())
 }
 
 /// Pins each hook's own image by the rules for the service's. `resolve` is the value of

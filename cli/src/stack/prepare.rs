@@ -58,7 +58,7 @@ impl Preparation<'_> {
         if images.no_build {
             stack.builds.clear();
         }
-        stack.builds = build::possible(daemon, std::mem::take(&mut stack.builds)).await?;
+        stack.builds = build::possible(std::mem::take(&mut stack.builds))?;
         let pushed = if self.dry_run {
             BTreeMap::new()
         } else {
@@ -100,11 +100,11 @@ impl Preparation<'_> {
                 pinned.map_err(|failure| errors::of_image(failure, spec.name(), &stack.places))?;
             }
             if images.with_registry_auth {
-                hooks::attach_credentials(spec);
+                hooks::attach_credentials(spec)?;
             }
             hooks::pin(daemon, &images.resolve_image, spec, old).await?;
             if let Some(old) = old {
-                equivalent::keep(old, spec, &networks);
+                equivalent::keep(old, spec);
             }
         }
         Ok(known)
@@ -132,7 +132,7 @@ async fn pin(
     if let Some(old) = unchanged.filter(|_| keeps_digest) {
         image::take(spec, old);
         if flags.with_registry_auth {
-            image::attach_credentials(spec);
+            image::attach_credentials(spec)?;
         }
         return Ok(());
     }

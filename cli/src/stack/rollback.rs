@@ -30,6 +30,7 @@ pub async fn run(flags: Undo, daemon: &Daemon) -> Result {
         name: flags.stack.clone(),
         dry_run: flags.dry_run,
         timeout: flags.waiting.timeout(),
+        ..UndoStackRequest::default()
     };
     let plan = daemon.control().undo_stack(request).await?.into_inner();
     if flags.format.is_json(flags.dry_run) {

@@ -1,7 +1,7 @@
 //! Waits for a deployment or an undo, and shows the progress of all its services.
 //!
 //! The exit status is the outcome that the leader records. Without a record, as for an unchanged
-//! stack or with older managers, `tracker` applies the leader's rules to the watched objects.
+//! stack, `tracker` applies the leader's rules to the watched objects.
 
 mod excerpt;
 mod sources;

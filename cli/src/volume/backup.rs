@@ -37,7 +37,7 @@ use crate::passphrase::Passphrase;
 /// Back up a volume to an encrypted file or to S3; its containers are paused for a moment
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "To back up volumes on a schedule, see `swarm backup schedule --every 6h --volumes DIR`."
+    after_help = "To back up volumes on a schedule, see `swarm backup schedule --every 6h DIR`."
 )]
 pub struct Backup {
     /// Output file, s3://BUCKET[/PATH], or "-" for STDOUT (default: STDOUT)
@@ -196,7 +196,6 @@ impl Volumes {
             own: daemon.info().await?,
             volumes: inventory::volumes(daemon, ListVolumesRequest::default()).await?,
             nodes: inventory::nodes(daemon).await?,
-            ..Locations::default()
         };
         warn_of_omissions(daemon).await?;
         let services = daemon.services(ListServicesRequest::default()).await?;

@@ -2,20 +2,21 @@
 
 use std::time::Duration;
 
+use swarm_proto::confirmation;
 use swarm_proto::task_model::fills_slot;
 use swarm_proto::v1::{
-    AdoptVolumeRequest, AssessedService, ClusterVolume, ForgetVolumeRequest, PlanRestoreRequest,
-    RestoreScope, VolumeRef, VolumeScope, WantedData,
+    AdoptVolumeRequest, AssessedService, ClusterVolume, ForgetVolumeRequest, ListVolumesRequest,
+    PlanRestoreRequest, RestoreScope, VolumeRef, VolumeScope, WantedData,
 };
 
 use super::advice;
 use super::inventory::{
-    explained, named, node_reference, nodes, refers_to_node, slot_names, volumes,
+    Inventory, named, node_reference, nodes, refers_to_node, slot_names, volumes,
 };
 use super::locations::wait_for_record;
 use super::restore::{Restorer, agreed};
 use crate::daemon::Daemon;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::judge::{self, Judge};
 use crate::output;
 
@@ -75,10 +76,14 @@ pub async fn adopt(flags: Adopt, daemon: &Daemon) -> Result {
         let is_meant = |one: &ClusterVolume| refers_to_node(&node, &one.node_id, &one.hostname);
         let recorded = wait_for_record(daemon, &flags.volume, is_meant);
         let _ = tokio::time::timeout(REPORT_TIMEOUT, recorded).await;
-        step = restorer.plan(request).await?.pop();
+        step = restorer.plan(request.clone()).await?.pop();
     }
     let is_copy = |it: &WantedData| !it.source().is_volume() || it.source().name != it.name;
-    let adopted = match step.map(agreed).transpose()?.filter(is_copy) {
+    let wanted = match step {
+        Some(step) => Some(agreed(&restorer, request, step).await?),
+        None => None,
+    };
+    let adopted = match wanted.filter(is_copy) {
         Some(copy) => {
             let id = restorer.run(copy, None).await?;
             let recorded = volumes(daemon, named(&id)).await?.pop();
@@ -96,7 +101,7 @@ pub async fn adopt(flags: Adopt, daemon: &Daemon) -> Result {
                 slots,
             };
             let adopted = daemon.volume_control().adopt_volume(request).await;
-            adopted.map_err(explained)?.into_inner()
+            adopted?.into_inner()
         }
     };
     let (name, host) = (adopted.name(), &adopted.hostname);
@@ -177,28 +182,75 @@ async fn affected(
     Ok(services)
 }
 
+/// A volume as the prompt of `forget` shows it.
+#[derive(PartialEq)]
+struct Shown {
+    line: String,
+    fingerprint: String,
+}
+
+/// Returns the volumes that `name` and `node` may mean. Fails if there is none.
+async fn meant(daemon: &Daemon, name: &str, node: &str) -> Result<Vec<Shown>> {
+    let request = ListVolumesRequest {
+        node: node.to_owned(),
+        ..named(name)
+    };
+    let inventory = Inventory::fetch(daemon, request).await?;
+    if inventory.volumes.is_empty() {
+        return Err(Failure::Missing(match node {
+            "" => format!("volume {name} not found"),
+            node => format!("volume {name} not found on node {node}"),
+        }));
+    }
+    let show = |volume: &ClusterVolume| {
+        let users = match slot_names(&volume.bindings).as_str() {
+            "" => "no task".to_owned(),
+            slots => slots.to_owned(),
+        };
+        Shown {
+            line: format!("{} on {}, used by {users}", volume.name(), volume.hostname),
+            fingerprint: confirmation::of_volume(volume, inventory.nodes.get(&volume.node_id)),
+        }
+    };
+    Ok(inventory.volumes.iter().map(show).collect())
+}
+
 /// Releases the volume's slots, after confirmation.
 pub async fn forget(flags: Forget, daemon: &Daemon) -> Result {
     let (name, node) = (&flags.volume, node_reference(daemon, flags.node).await?);
+    let shown = if flags.force {
+        Vec::new()
+    } else {
+        meant(daemon, name, &node).await?
+    };
     // Without the right to list them, the request below fails too.
     let warnings = advice::before_forgetting(daemon, name, &node).await;
     for warning in warnings.unwrap_or_default() {
         output::warn(&format!("WARNING: {warning}"));
     }
-    let warning = format!(
-        "WARNING! The tasks that use volume {name} will no longer return to it, and may start with an empty volume."
-    );
-    if !flags.force && !output::confirmed(&warning)? {
-        return Err(format!("volume {name} was not forgotten; confirm, or use --force").into());
+    let confirmed: Vec<String> = shown.iter().map(|it| it.fingerprint.clone()).collect();
+    if !flags.force {
+        let warning = format!(
+            "WARNING! The tasks that use volume {name} will no longer return to it, and may start with an empty volume."
+        );
+        let lines: Vec<&str> = shown.iter().map(|it| it.line.as_str()).collect();
+        if !output::confirmed_list(&warning, &lines)? {
+            return Err(format!("volume {name} was not forgotten; confirm, or use --force").into());
+        }
+        // A manager below `Gate::ConfirmedPlans` ignores `confirmed`.
+        if meant(daemon, name, &node).await? != shown {
+            return Err(confirmation::outdated_message(&format!("volume {name}")).into());
+        }
     }
     let request = ForgetVolumeRequest {
         volume: Some(VolumeRef {
             r#ref: name.clone(),
             node,
         }),
+        confirmed,
     };
     let forgotten = daemon.volume_control().forget_volume(request).await;
-    let released = forgotten.map_err(explained)?.into_inner().released;
+    let released = forgotten?.into_inner().released;
     output::line(&match slot_names(&released).as_str() {
         "" => format!("Forgot volume {name}, which no task used."),
         slots => format!("Forgot volume {name}: {slots} may start with an empty volume."),

@@ -9,10 +9,10 @@ use swarm_proto::v1::{
 };
 use swarm_proto::volume_state::VolumeState;
 pub use swarm_restore::refers_to_node;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use crate::daemon::Daemon;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 
 /// Maximum number of slots that [`slot_names`] lists.
 const SLOTS_SHOWN: usize = 3;
@@ -77,7 +77,7 @@ async fn volumes_and_copies(
 ) -> Result<(Vec<ClusterVolume>, Vec<DataCopy>)> {
     let pages = all_pages!(daemon.volume_control(), list_volumes, request).await;
     let (mut volumes, mut copies) = (Vec::new(), Vec::new());
-    for page in pages.map_err(explained)? {
+    for page in pages? {
         volumes.extend(page.volumes);
         copies.extend(page.copies);
     }
@@ -90,7 +90,7 @@ pub async fn unlisted_copies(
     request: ListVolumesRequest,
 ) -> Result<Vec<DataCopy>> {
     let first = daemon.volume_control().list_volumes(request).await;
-    Ok(first.map_err(explained)?.into_inner().copies)
+    Ok(first?.into_inner().copies)
 }
 
 /// Returns the request for the volumes with this name, or with this ID or prefix of an ID.
@@ -112,7 +112,7 @@ pub fn on_node(node: &str) -> ListVolumesRequest {
 /// Fetches the moves that have not ended.
 pub async fn active_moves(daemon: &Daemon) -> Result<Vec<VolumeMove>> {
     let listed = daemon.volume_moves().list_moves(ListMovesRequest {}).await;
-    let mut moves = listed.map_err(explained)?.into_inner().moves;
+    let mut moves = listed?.into_inner().moves;
     moves.retain(VolumeMove::is_active);
     Ok(moves)
 }
@@ -151,18 +151,6 @@ pub fn slot_list(
         0 => names.join(", "),
         more => format!("{} and {more} more", names.join(", ")),
     }
-}
-
-/// Converts an error of the volume APIs, which managers of an older release do not serve.
-pub fn explained(status: Status) -> Failure {
-    if status.code() != Code::Unimplemented {
-        return status.into();
-    }
-    let message = format!(
-        "the cluster does not record volumes yet: upgrade all managers to feature level {} (`swarm info` shows the current level)",
-        swarm_proto::level::VOLUMES
-    );
-    Status::unimplemented(message).into()
 }
 
 #[cfg(test)]
@@ -242,11 +230,5 @@ pub mod tests {
         assert_eq!(state(&data), "unused");
         data.missing = true;
         assert_eq!(state(&data), "missing");
-    }
-
-    #[test]
-    fn an_old_manager_is_named_as_the_cause() {
-        let text = explained(Status::unimplemented("")).text().unwrap();
-        assert!(text.contains("upgrade all managers"), "{text}");
     }
 }

@@ -1,10 +1,10 @@
 //! The nodes and volumes among which a backup or restore chooses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_backup::selection::unavailable;
-use swarm_proto::v1::{ClaimedSlot, ClusterVolume, GetNodeRequest, InfoResponse, Node, ObjectKind};
+use swarm_proto::v1::{ClusterVolume, GetNodeRequest, InfoResponse, Node, ObjectKind};
 use tonic::Code;
 
 use super::inventory;
@@ -21,8 +21,6 @@ pub struct Locations {
     pub volumes: Vec<ClusterVolume>,
     /// By ID.
     pub nodes: BTreeMap<String, Node>,
-    /// The names in the volumes' bindings that no service has; see [`Self::find_removed_services`].
-    pub removed_services: BTreeSet<String>,
 }
 
 impl Locations {
@@ -44,12 +42,6 @@ impl Locations {
         Ok(known)
     }
 
-    /// Whether all managers have this feature level.
-    pub fn managers_have(&self, level: u32) -> bool {
-        let mut managers = self.nodes.values().filter(|it| it.manager_status.is_some());
-        managers.all(|it| it.feature_level() >= level)
-    }
-
     /// Like [`Self::fetch`], but needs no quorum if `node` is the connected node.
     pub async fn fetch_for(daemon: &Daemon, name: &str, node: Option<&str>) -> Result<Self> {
         let known = Self::local(daemon).await?;
@@ -58,24 +50,6 @@ impl Locations {
         } else {
             Self::fetch(daemon, name).await
         }
-    }
-
-    /// Fills in `removed_services`, for the volumes' slots and for `others`.
-    pub async fn find_removed_services<'a>(
-        &mut self,
-        daemon: &Daemon,
-        others: impl IntoIterator<Item = &'a ClaimedSlot>,
-    ) -> Result {
-        let bindings = self.volumes.iter().flat_map(|volume| &volume.bindings);
-        self.removed_services = bindings.map(|one| one.service_name.clone()).collect();
-        self.removed_services
-            .extend(others.into_iter().map(|it| it.service_name.clone()));
-        if !self.removed_services.is_empty() {
-            for service in daemon.services(Default::default()).await? {
-                self.removed_services.remove(service.name());
-            }
-        }
-        Ok(())
     }
 
     /// Fetches only what the connected node knows about itself. Needs no quorum.
@@ -141,12 +115,10 @@ impl Locations {
     }
 }
 
-/// Fetches the records of the volumes with this name; none if the cluster does not keep any yet.
+/// Fetches the records of the volumes with this name, if there are any.
 pub async fn records(daemon: &Daemon, name: &str) -> Result<Vec<ClusterVolume>> {
     match inventory::volumes(daemon, inventory::named(name)).await {
-        Err(error) if error.has_code(Code::NotFound) || error.has_code(Code::Unimplemented) => {
-            Ok(Vec::new())
-        }
+        Err(error) if error.has_code(Code::NotFound) => Ok(Vec::new()),
         listed => listed,
     }
 }

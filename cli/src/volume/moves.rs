@@ -15,7 +15,7 @@ use swarm_proto::v1::{
 use tonic::Code;
 
 use self::progress::Display;
-use super::inventory::{self, explained, hostname, node_reference, refers_to_node};
+use super::inventory::{self, hostname, node_reference, refers_to_node};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::judge::{self, Judge, Slots};
@@ -76,7 +76,7 @@ pub async fn run(flags: Move, daemon: &Daemon) -> Result {
         await_removals(daemon, &request.target).await;
         started = daemon.volume_moves().move_volume(request).await;
     }
-    let started = started.map_err(explained)?.into_inner();
+    let started = started?.into_inner();
     let mut display = Display::new(nodes, flags.quiet);
     display.announce(&started)?;
     if flags.detach {
@@ -143,7 +143,7 @@ pub async fn evacuate(daemon: &Daemon, node_id: &str) -> Result<(Slots, Vec<Stri
             let node = node_id.to_owned();
             let request = EvacuateVolumesRequest { node };
             let batch = daemon.volume_moves().evacuate_volumes(request).await;
-            Ok(batch.map_err(explained)?.into_inner())
+            Ok(batch?.into_inner())
         })
         .await?;
         if batch.moves.is_empty() {

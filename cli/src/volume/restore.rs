@@ -7,6 +7,7 @@ mod operation;
 mod order;
 mod reports;
 mod reruns;
+mod shown;
 mod unmanaged;
 mod upload;
 
@@ -18,10 +19,12 @@ use swarm_proto::v1::{PlanRestoreRequest, RestoreScope, RestoreStep, RestoreStep
 pub use self::archive::{Archive, Outcome, Plan};
 pub use self::operation::Restorer;
 use self::reruns::Restored;
+pub use self::shown::Shown;
 use self::upload::Upload;
 use super::companions;
 use super::locations::Locations;
 use crate::backup::location::{self, Access};
+use crate::backup::record::unseen::with_recorded;
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
@@ -87,10 +90,8 @@ async fn all(
     let destination = location::open(location, &flags.access, Some(daemon)).await?;
     let archive = Archive::open(destination, flags.passphrase.for_reading()?).await?;
     if archive.inventory.volumes.is_empty() && archive.inventory.images.is_empty() {
-        return Err(location::lacks_backups(
-            &archive.destination,
-            "backups of volumes",
-        ));
+        let failure = location::lacks_backups(&archive.destination, "file of a volume's backup");
+        return Err(with_recorded(failure, &archive.destination, daemon).await);
     }
     let mut errors = archive.restore_images(daemon).await?;
     let plan = archive.plan(daemon, request).await?;
@@ -122,8 +123,9 @@ async fn one(flags: &Restore, request: PlanRestoreRequest, daemon: &Daemon) -> R
         ..request
     };
     let restorer = Restorer::connect(daemon).await?;
-    let step = restorer.plan(request).await?.pop();
-    let mut wanted = agreed(step.ok_or("the managers have planned nothing")?)?;
+    let step = restorer.plan(request.clone()).await?.pop();
+    let step = step.ok_or("the managers have planned nothing")?;
+    let mut wanted = agreed(&restorer, request, step).await?;
     if wanted.node_id.is_empty() && wanted.instead_of.is_empty() {
         restorer.own_id().clone_into(&mut wanted.node_id);
     }
@@ -136,7 +138,11 @@ async fn one(flags: &Restore, request: PlanRestoreRequest, daemon: &Daemon) -> R
 
 /// Returns the data of the only step of a plan, once the user knows what the slots lose with it. Without a
 /// terminal, newer data is given up only if the command's flags say so.
-pub(super) fn agreed(step: RestoreStep) -> Result<WantedData> {
+pub(super) async fn agreed(
+    restorer: &Restorer<'_>,
+    request: PlanRestoreRequest,
+    step: RestoreStep,
+) -> Result<WantedData> {
     let wanted = step.data.clone().unwrap_or_default();
     if !step.newer_backup.is_empty() && !wanted.replace {
         let (name, location) = (&wanted.name, &step.newer_backup);
@@ -155,9 +161,11 @@ pub(super) fn agreed(step: RestoreStep) -> Result<WantedData> {
                 "{}.\nWARNING! If you continue, the older data is used.",
                 step.message
             );
+            let shown = Shown::of(restorer.daemon(), std::slice::from_ref(&step)).await?;
             if !output::confirmed(&question)? {
                 return Err("nothing was changed".into());
             }
+            shown.check(restorer, request).await?;
         }
         _ => return Err(step.message.into()),
     }

@@ -124,6 +124,8 @@ fn check(project: &Project) -> Result<bool, String> {
     let ours = match swarm(files, dir) {
         Ok(ours) => ours,
         Err(_) if compose.is_none() && docker.is_none() => return Ok(false),
+        // Only Docker takes an invalid environment file literally, or does not read it at all.
+        Err(error) if compose.is_none() && error.contains("env:") => return Ok(false),
         Err(error) => return Err(format!("only swarm rejects the project: {error}")),
     };
     let read = values(&ours, "$$");

@@ -215,3 +215,143 @@ fn a_relative_bind_mount_gets_a_warning_if_it_may_leave_the_machine() -> Result<
     }
     Ok(())
 }
+
+#[test]
+fn every_deployment_names_its_files() -> Result<()> {
+    let cluster = Cluster::up(1)?;
+    write_project(&cluster)?;
+    let both = "compose.yaml, compose.override.yaml, with variables from .env";
+    for (command, named) in [
+        ("deploy", format!("myshop, from {both}")),
+        ("deploy --quiet staging", format!("staging, from {both}")),
+        (
+            "stack deploy -c compose.yaml staging",
+            "staging, from compose.yaml, with variables from .env".to_owned(),
+        ),
+    ] {
+        let script = format!("cd My.Shop; swarm {command} --dry-run --resolve-image never 2>&1");
+        let output = cluster.script("h1", &script)?;
+        ensure!(output.starts_with(&format!("Stack {named}\n")), "{output}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_file_that_cannot_be_read_fails_every_command() -> Result<()> {
+    let cluster = Cluster::up(1)?;
+    let attempt = |change: &str, command: &str| {
+        cluster.attempt("h1", "rm -rf My.Shop")?;
+        write_project(&cluster)?;
+        cluster.attempt("h1", &format!("cd My.Shop; {change}; swarm {command} >&2"))
+    };
+    let deploy = "deploy --detach --resolve-image never";
+    for (change, error) in [
+        ("printf '\\nrotated in January' >>.env", ".env:2: "),
+        ("printf 'A=\\351' >.env", ".env:1: this line is not valid"),
+        ("ln -sf gone .env", ".env: this file is a symbolic link"),
+        ("rm .env; ln -s .env .env", ".env: this file cannot be read"),
+        ("ln -sf gone compose.override.yaml", "is a symbolic link"),
+        ("mkdir compose.override.yml", "is a directory"),
+        ("ln -s gone src/compose.yaml; cd src", "is a symbolic link"),
+        ("ln -s gone src/.env; cd src", "is a symbolic link"),
+        ("export BUILD=$(printf '\\351')", "BUILD is not valid UTF-8"),
+        ("export COMPOSE_DISABLE_ENV_FILE=yes", "true or false"),
+        (
+            "echo 'include: [{path: site.conf, project_directory: gone}]' >>compose.yaml",
+            "must be a directory",
+        ),
+    ] {
+        for command in [deploy, "stack config"] {
+            let (code, output) = attempt(change, command)?;
+            ensure!(
+                code == Some(1) && output.contains(error),
+                "{change}: {output}"
+            );
+        }
+    }
+    assert_eq!(cluster.cli("h1", "service ls -q")?, "");
+    for harmless in [
+        "rm .env; mkdir .env; export BUILD=1",
+        "ln -s gone b.env; sed -i 's/app.env/[{path: b.env, required: false}]/' compose.yaml",
+    ] {
+        let (code, output) = attempt(harmless, deploy)?;
+        ensure!(code == Some(0), "{harmless}: {output}");
+    }
+    Ok(())
+}
+
+#[test]
+fn pruning_keeps_what_any_profile_declares() -> Result<()> {
+    const FILE: &str = "services:
+  web: {image: nginx, scale: 0}
+  worker: {image: nginx, scale: 0, profiles: [jobs], networks: [queue], secrets: [key], configs: [page]}
+  old: {image: nginx, scale: 0, profiles: [jobs]}
+networks: {queue: {}}
+secrets: {key: {environment: PATH}}
+configs: {page: {content: a}}";
+    let cluster = Cluster::up(1)?;
+    let deploy = |text: &str, flags: &str| {
+        fs::write(cluster.dir("h1").join("compose.yaml"), text)?;
+        cluster.cli("h1", &format!("deploy --resolve-image never {flags} shop"))
+    };
+    let objects = || {
+        let list = "for kind in service network secret config; do swarm $kind ls --format '{{.Name}}'; done";
+        cluster.script("h1", &format!("{list} | grep shop_ | sort | xargs"))
+    };
+    deploy(FILE, "--profile jobs")?;
+    let shorter = FILE.replace("  old:", "  # old:");
+    let plan = deploy(&shorter, "--prune --dry-run")?;
+    let removals = Vec::from_iter(plan.lines().filter(|line| line.starts_with("remove")));
+    assert_eq!(removals, ["remove service shop_old"]);
+    ensure!(
+        plan.contains("shop_worker (its profile is not enabled)"),
+        "{plan}"
+    );
+    deploy(&shorter, "--prune")?;
+    let all = "shop_default shop_key shop_page shop_queue shop_web shop_worker\n";
+    assert_eq!(objects()?, all);
+    // The deployed worker still uses the objects that the file has renamed.
+    let renamed = shorter.replace("key", "token").replace("queue", "bus");
+    deploy(&renamed, "--prune")?;
+    assert_eq!(objects()?, all);
+    Ok(())
+}
+
+#[test]
+fn network_mode_bridge_does_not_take_a_deployed_service_off_its_network() -> Result<()> {
+    let cluster = Cluster::up(1)?;
+    let deploy = |keys: &str| {
+        let file = format!("services: {{db: {{image: redis, {keys}}}}}");
+        let command = "swarm stack deploy --resolve-image never -c - shop";
+        cluster.attempt("h1", &format!("echo '{file}' | {command}"))
+    };
+    ensure!(deploy("")?.0 == Some(0));
+    let (code, error) = deploy("network_mode: bridge")?;
+    ensure!(code == Some(1) && error.contains("--network-rm"), "{error}");
+    cluster.cli("h1", "service update -d --network-rm shop_default shop_db")?;
+    let (code, error) = deploy("network_mode: bridge")?;
+    ensure!(code == Some(0), "{error}");
+    // The other modes say clearly what is meant.
+    for keys in ["", "network_mode: none", "", "network_mode: host"] {
+        let (code, error) = deploy(keys)?;
+        ensure!(code == Some(0), "{keys}: {error}");
+    }
+    Ok(())
+}
+
+#[test]
+fn switching_profiles_starts_no_second_writer() -> Result<()> {
+    const FILE: &str = "services:
+  kv: {image: redis, profiles: [stable], volumes: ['data:/data']}
+  kvnext: {image: redis, profiles: [next], volumes: ['data:/data']}
+volumes: {data: {}}";
+    let cluster = Cluster::up(1)?;
+    fs::write(cluster.dir("h1").join("compose.yaml"), FILE)?;
+    let deploy = "swarm deploy --detach --resolve-image never --prune shop --profile";
+    cluster.script("h1", &format!("{deploy} stable"))?;
+    let (code, error) = cluster.attempt("h1", &format!("{deploy} next"))?;
+    let advice = "swarm service rm shop_kv";
+    ensure!(code == Some(1) && error.contains(advice), "{error}");
+    cluster.script("h1", &format!("{advice} && {deploy} next"))?;
+    Ok(())
+}

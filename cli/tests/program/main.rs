@@ -2,9 +2,11 @@
 
 mod cluster;
 mod compose_differential;
+mod confirmations;
 mod deploy;
 mod failover;
 mod invalid_input;
+mod logout;
 mod node;
 mod other_nodes;
 mod placement;
@@ -12,3 +14,4 @@ mod secret_inputs;
 mod service_parity;
 mod settings;
 mod stack_files;
+mod unreadable_inputs;

@@ -72,6 +72,7 @@ impl NodeLocal for Worker {
         Ok(Response::new(JoinClusterResponse {
             node_id: "n1".to_owned(),
             role: NodeRole::Worker.into(),
+            warning: String::new(),
         }))
     }
 

@@ -77,7 +77,7 @@ fn stack_file_sets_the_network_policy() -> Result<()> {
     has("a->web:80 b->web")?;
     deploy("swarm", "swarm.allow: 'c->web'")?;
     has("c->web")?;
-    cluster.cli("h1", "stack undo shop")?;
+    cluster.cli("h1", "stack rollback shop")?;
     has("a->web:80 b->web")?;
     deploy("swarm", "")?;
     has("a->web:80 b->web")?;
@@ -127,5 +127,61 @@ fn a_rename_without_prune_gets_a_warning() -> Result<()> {
     ensure!(warns("postgres", "rows", "--dry-run")?);
     ensure!(!warns("postgres", "rows", "--dry-run --prune")?);
     ensure!(!warns("postgres", "other", "--dry-run")?);
+    Ok(())
+}
+
+#[test]
+fn a_restriction_that_the_cluster_cannot_apply_fails_the_deployment() -> Result<()> {
+    let cluster = Cluster::up(1)?;
+    cluster.cli("h1", "network create -d overlay open")?;
+    cluster.cli("h1", "network create -d overlay --internal closed")?;
+    cluster.cli("h1", "cluster update --allow privileged")?;
+    let external =
+        |name| format!("networks: {{default: {{name: {name}, external: true, internal: true}}}}");
+    for (lines, error) in [
+        (&*external("open"), "open is not internal"),
+        (
+            "    security_opt: [apparmor=strict]",
+            "--allow security-opt",
+        ),
+        (
+            "    privileged: true\n    cap_drop: [ALL]",
+            "s.yaml:6: services.a.cap_drop: ",
+        ),
+        (
+            "    network_mode: none\n    x-routes: ['a.example:80']",
+            "cannot have routes",
+        ),
+    ] {
+        let (code, output) = deploy(&cluster, "--detach", lines)?;
+        ensure!(code == Some(1) && output.contains(error), "{output}");
+    }
+    let (code, output) = deploy(&cluster, "--detach", &external("closed"))?;
+    ensure!(code == Some(0), "{output}");
+    for (command, error) in [
+        (
+            "service update --network-add none s_a",
+            "cannot be combined",
+        ),
+        (
+            "service create --network none --network host nginx",
+            "cannot be combined",
+        ),
+        (
+            "service create --network none -p 80:80 nginx",
+            "cannot publish",
+        ),
+        (
+            "service create --security-opt label=level:s0:c1 nginx",
+            "no SELinux labels",
+        ),
+        (
+            "network create -d overlay -o com.docker.network.bridge.enable_icc=false n",
+            "swarm.allow",
+        ),
+    ] {
+        let (code, output) = cluster.attempt("h1", &format!("swarm {command}"))?;
+        ensure!(code == Some(1) && output.contains(error), "{output}");
+    }
     Ok(())
 }

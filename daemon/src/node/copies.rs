@@ -47,6 +47,10 @@ impl Node {
     /// tasks and returns true.
     pub(super) async fn stands_down(&self, claim: &Arc<IdentityClaim>, stored: &Settings) -> bool {
         let previous = self.claim.send_replace(None);
+        if claim.machine.relocated {
+            // The original may still run, and peers send to the machine that last used a key.
+            self.env.dataplane.forget_tunnel_key().await;
+        }
         let is_suspect = claim.machine.relocated
             || claim.copy_of().is_some()
             || previous.iter().any(|it| it.is_contested());

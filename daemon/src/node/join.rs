@@ -11,7 +11,6 @@ use swarm_identity::{
 };
 use swarm_manager::ca::initial_transaction;
 use swarm_manager::clock::system_clock;
-use swarm_proto::encryption::is_public;
 use swarm_proto::errors::chain;
 use swarm_proto::v1::{
     InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse, NodeAddresses, NodeRole,
@@ -24,7 +23,7 @@ use crate::member::Membership;
 use crate::raft_dir::Reason;
 use crate::router::NOT_IN_A_SWARM;
 use crate::settings::Settings;
-use crate::{beside_docker, init, quorum_recovery};
+use crate::{beside_docker, init, port_test, quorum_recovery};
 
 /// Explains why a node that has lost its managers cannot follow a token to new ones.
 const OTHER_ROOT: &str = "The token is for another root CA than this node's: it belongs to another \
@@ -62,9 +61,6 @@ impl Node {
         )
         .map_err(Status::invalid_argument)?;
         params.gathering = gathering;
-        if !gathering && (settings.nat.is_some() || is_public(settings.reported_data_path())) {
-            params.encrypt_overlays.get_or_insert(true);
-        }
         let is_taken = |protocol, port| self.env.host.is_port_taken(protocol, port);
         if request.data_path_port == 0
             && !gathering
@@ -72,7 +68,8 @@ impl Node {
         {
             params.data_path_port = port.into();
         }
-        let new = initial_transaction(&params, system_clock()()).map_err(failed)?;
+        let mut new = initial_transaction(&params, system_clock()()).map_err(failed)?;
+        new.transaction.level = self.env.host.feature_level();
         let data_key = DataKey::random();
         let identity =
             Identity::on(new.material.clone(), Arc::clone(&self.env.net)).map_err(failed)?;
@@ -210,13 +207,32 @@ impl Node {
         };
         let begin = (role == NodeRole::Manager).then_some(StartMode::Join(remotes));
         let node_id = identity.node_id().to_string();
-        let entered = self.enter(identity, stored, None, settings, begin, Some(given));
+        let manager = given.clone();
+        let entered = self.enter(
+            Arc::clone(&identity),
+            stored,
+            None,
+            settings,
+            begin,
+            Some(given),
+        );
         *member = Some(entered.await?);
         drop(member);
-        self.confirm_connection().await?;
+        let test_port = || port_test::run(&*self.env.host, &identity, &manager);
+        let (connected, mut tested) = tokio::join!(self.confirm_connection(), test_port());
+        connected?;
+        if tested.is_err() {
+            // The manager may not have known this node yet.
+            tested = test_port().await;
+        }
+        let warning = tested.unwrap_or_else(|error| {
+            tracing::info!("the UDP port of the overlays was not tested: {error:#}");
+            None
+        });
         Ok(JoinClusterResponse {
             node_id,
             role: role.into(),
+            warning: warning.unwrap_or_default(),
         })
     }
 
@@ -238,6 +254,7 @@ impl Node {
         let mut response = JoinClusterResponse {
             node_id: current.identity.node_id().to_string(),
             role: current.identity.role().into(),
+            warning: String::new(),
         };
         let mut settings = current.stored.clone();
         let is_expired = current

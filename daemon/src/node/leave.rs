@@ -200,6 +200,7 @@ impl Node {
                 "removing networks timed out after {CLEANUP_TIMEOUT:?}"
             )),
         }
+        self.env.dataplane.forget_tunnel_key().await;
         if errors.is_empty()
             && let Err(error) = Settings::mark_cleaned(&self.env.data_dir)
         {

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use sha2::{Digest as _, Sha256};
+use swarm_agent::audit::Audit;
 use swarm_agent::{Agent, AgentError};
 use swarm_manager::images::{self, tags::Tag};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
 use swarm_proto::v1::Pressure;
 use swarm_proto::v1::{
-    InfoResponse, ListRetainedLogsRequest, ListRetainedLogsResponse, LocalNetwork, LocalState,
-    ResolveImageRequest,
+    Author, InfoResponse, ListRetainedLogsRequest, ListRetainedLogsResponse, LocalNetwork,
+    LocalState, ResolveImageRequest,
 };
 use swarm_proto::{NetworkId, NodeId};
 use swarm_runtime::{ExecConfig, ExecSession, LogOptions, LogStream, ResolvedImage, RuntimeError};
@@ -213,14 +214,27 @@ impl Node {
         })
     }
 
-    /// Starts a process in the container of a task of this node.
+    /// Starts a process for `user` in the container of a task of this node.
     ///
     /// # Errors
     /// Fails if the task is not on this node, or the process cannot be started.
-    pub async fn exec(&self, task: &str, config: ExecConfig) -> Result<ExecSession, Status> {
+    pub async fn exec(
+        &self,
+        user: Author,
+        task: &str,
+        config: ExecConfig,
+    ) -> Result<ExecSession, Status> {
         let member = self.member.read().await;
         let agent = &member.as_ref().ok_or_else(not_in_swarm)?.agent;
-        agent.exec(task, config).await.map_err(agent_status)
+        let task = agent.running_task(task).map_err(agent_status)?.task;
+        let (command, terminal) = (&config.command, config.tty.is_some());
+        agent.audit().record(user, &task, command, terminal).await;
+        agent.exec(&task.id, config).await.map_err(agent_status)
+    }
+
+    /// Returns the record of users' access to this node's tasks, while the node is in a swarm.
+    pub async fn audit(&self) -> Option<Audit> {
+        Some(self.member.read().await.as_ref()?.agent.audit())
     }
 
     /// Returns the owner of the network sandbox of a task of this node.

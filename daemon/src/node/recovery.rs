@@ -189,7 +189,7 @@ pub(super) fn credential_warnings(cluster: &Cluster, source: &str) -> Vec<String
              is restarted, and keep that key."
         ));
     }
-    if cluster.encrypt_overlays() != Some(true) {
+    if cluster.encrypt_overlays() == Some(false) {
         warnings.push(format!(
             "The encryption of all overlays is off, as in {source}. If it was turned on later, run \
              `swarm cluster update --encrypt-overlays`."

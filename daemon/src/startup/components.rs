@@ -14,7 +14,7 @@ use swarm_docker::listen::unix;
 use swarm_engine::attachments::Attachments;
 use swarm_engine::{Containers, ContainersConfig};
 use swarm_identity::{Tcp, Tunnel};
-use swarm_network::config::DataplaneConfig;
+use swarm_network::config::{DataplaneConfig, KEY_FILE};
 use swarm_network::kernel::KernelDataplane;
 use swarm_runtime::OciRuntime;
 use tokio::sync::mpsc;
@@ -60,6 +60,7 @@ impl Components {
         let has_docker_socket = docker_link(args).apply(file.docker_socket);
         rebind_sockets(runtime.clone(), &args.run_dir).await;
         let dataplane = Arc::new(KernelDataplane::new(DataplaneConfig {
+            key_file: args.data_dir.join(KEY_FILE),
             https_addr: file.https_listen.0,
             https_log_dir: args.data_dir.join(crate::route_logs::DIR),
             ..DataplaneConfig::new(args.run_dir.clone(), current_binary())

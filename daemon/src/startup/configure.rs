@@ -21,7 +21,9 @@ pub(super) fn engine_info(args: &Args, file: &File) -> swarm_docker::EngineInfo 
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
     labels.sort();
+    let hostname = nix::unistd::gethostname().unwrap_or_default();
     swarm_docker::EngineInfo {
+        hostname: hostname.to_string_lossy().into_owned(),
         registry_mirrors: file.registry_mirrors.clone(),
         insecure_registries: file.insecure_registries.clone(),
         cdi_spec_dirs: runtime.device_descriptions,

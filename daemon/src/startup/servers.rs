@@ -84,6 +84,7 @@ impl Servers {
             Some(containers.clone()),
             about,
         );
+        let api = api.with_audit(Arc::downgrade(node));
         let api = Arc::new(api.with_nodes(nodes).with_events(slot.events()));
         let docker_clients = select(
             unix::incoming(listeners.docker, tunnels, own),

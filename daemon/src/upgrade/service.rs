@@ -12,7 +12,7 @@ use futures::{StreamExt as _, stream};
 use sha2::{Digest as _, Sha256};
 use swarm_identity::principal_of;
 use swarm_node_client::{Nodes, channel};
-use swarm_proto::level;
+use swarm_proto::level::Gate;
 use swarm_proto::v1::upgrade_client::UpgradeClient;
 use swarm_proto::v1::upgrade_server::{Upgrade, UpgradeServer};
 use swarm_proto::v1::{
@@ -28,7 +28,9 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::builds::check_executable;
+use super::level::{check_build, jump_problem};
 use super::process::{Handover, ProcessRole, Trial};
+use crate::manager::RunningManager;
 use crate::node::{Node, failed};
 use crate::timing::{CHECK_TIMEOUT, QUORUM_TIMEOUT, TRIAL_MAX};
 
@@ -139,7 +141,8 @@ impl Service {
             let path = self.path(&first.build)?;
             builds.prune(&self.process.build)?;
             let file = self.download(first, rest).await?;
-            let checked = check(&file, &self.config).await;
+            check_build(level_of(&file).await?, self.cluster_level().await)?;
+            let checked = check_config(&file, &self.config).await;
             checked.map_err(Status::failed_precondition)?;
             (file, path)
         };
@@ -187,12 +190,33 @@ impl Service {
         Ok(durable.await.map_err(failed)??)
     }
 
+    /// Returns the cluster's feature level, if this node runs a manager.
+    async fn cluster_level(&self) -> Option<u32> {
+        self.node.query_manager(RunningManager::feature_level).await
+    }
+
+    /// Returns the feature level that the manager of the current session reports.
+    fn session_level(&self) -> Option<u32> {
+        self.node.with_membership(|member| {
+            let session = member.agent.session();
+            let session = session.borrow();
+            // Without a session, the information may be from an earlier process.
+            session.manager.as_ref()?;
+            Some(session.info.as_ref()?.feature_level)
+        })?
+    }
+
+    /// Returns why the node is unhealthy. `swarm upgrade` shows the first reason.
     async fn problems(&self) -> Vec<String> {
         let info = self.node.info();
-        let mut troubles: Vec<String> = [info.error.clone()]
-            .into_iter()
-            .filter(|error| !error.is_empty())
-            .collect();
+        let mut troubles = Vec::new();
+        if let ProcessRole::Candidate(former) = self.process.role {
+            let is_manager = info.role() == NodeRole::Manager;
+            troubles.extend(jump_problem(former, is_manager, self.session_level()));
+        }
+        if !info.error.is_empty() {
+            troubles.push(info.error.clone());
+        }
         if self
             .node
             .with_membership(|member| member.agent.session().borrow().has_leader())
@@ -211,20 +235,22 @@ impl Service {
     }
 }
 
-/// Checks that `program` is a swarmd that runs on this host, accepts the configuration and supports
-/// in-place upgrades.
-async fn check(program: &Path, config: &Path) -> Result<(), String> {
-    check_executable(program)?;
+/// Returns the feature level of `program`. Fails unless it is a swarmd that runs on this host.
+async fn level_of(program: &Path) -> Result<u32, Status> {
+    check_executable(program).map_err(Status::failed_precondition)?;
     let printed = run(program, &["--feature-level".as_ref()]).await;
-    let printed =
-        printed.map_err(|why| format!("the uploaded file is not a working swarmd: {why}"))?;
-    if !printed
-        .trim()
-        .parse()
-        .is_ok_and(|has: u32| has >= level::OPERATIONS)
-    {
-        return Err("the uploaded file is not a swarmd binary that supports upgrades".to_owned());
-    }
+    let printed = printed.map_err(|why| {
+        Status::failed_precondition(format!("the uploaded file is not a working swarmd: {why}"))
+    })?;
+    printed.trim().parse().map_err(|_| {
+        Status::failed_precondition(
+            "the uploaded file is not a swarmd binary that supports upgrades",
+        )
+    })
+}
+
+/// Checks that the swarmd `program` accepts the configuration.
+async fn check_config(program: &Path, config: &Path) -> Result<(), String> {
     run(
         program,
         &[
@@ -240,18 +266,15 @@ async fn check(program: &Path, config: &Path) -> Result<(), String> {
 
 /// Removes the kernel state that the build of `trial` is too old to manage. If the trial fails,
 /// this build creates that state again.
-pub async fn prepare_downgrade(process: &Handover, trial: &Trial, run_dir: &Path) {
+pub async fn prepare_downgrade(process: &Handover, trial: &Trial) {
     let Some(program) = process.builds.path(&trial.build) else {
         return;
     };
-    let printed = run(&program, &["--feature-level".as_ref()]).await;
-    let has = printed.unwrap_or_default().trim().parse::<u32>();
-    if has.is_ok_and(|has| has < level::REGIONS) {
-        let run_dir = run_dir.to_owned();
-        let removed = tokio::task::spawn_blocking(move || swarm_network::remove_detours(&run_dir));
-        if let Ok(Err(error)) = removed.await {
-            tracing::warn!(%error, "cannot remove the relayed WireGuard tunnels for an older release; reboot this node if its encrypted networks fail");
-        }
+    if let Ok(level) = level_of(&program).await
+        && !Gate::PacketFilters.is_open(level)
+        && let Err(error) = swarm_network::remove_newer_tables()
+    {
+        tracing::warn!(%error, "cannot remove the nftables tables swarm-vxlan and swarm-resets for an older release; delete them with `nft`");
     }
 }
 
@@ -307,10 +330,15 @@ impl Upgrade for Service {
         if let Some(mut node) = self.forward_to(&mut request.node_id).await? {
             return node.begin_trial(request).await;
         }
-        if !self.path(&request.build)?.exists() {
+        let program = self.path(&request.build)?;
+        if !program.exists() {
             return Err(Status::failed_precondition(
                 "the requested swarmd build has not been uploaded to the node",
             ));
+        }
+        // The level may have risen since the upload. A worker may return to any build that it had.
+        if let Some(cluster) = self.cluster_level().await {
+            check_build(level_of(&program).await?, Some(cluster))?;
         }
         let within = request
             .within

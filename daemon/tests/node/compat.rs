@@ -1,4 +1,4 @@
-//! Checks the interfaces of `swarmd` against those of all releases (`docs/reference/compatibility.md`).
+//! Checks the interfaces of `swarmd` against those of the last release (`docs/reference/compatibility.md`).
 
 #[path = "../../../tests/compat/command_line.rs"]
 mod command_line;

@@ -6,9 +6,11 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use swarm_node_client::half_closed;
+use swarm_node_client::{half_closed, user_header};
+use swarm_proto::v1::Author;
 
 use super::members::{Member, target, unreachable};
+use crate::api::Api;
 use crate::hijack;
 use crate::nodes::send_request;
 use crate::request::ApiRequest;
@@ -37,6 +39,7 @@ pub async fn forward(mut req: ApiRequest, member: &Member, path: &str) -> ApiRes
     *request.method_mut() = req.method;
     *request.uri_mut() = uri;
     *request.headers_mut() = without_hop_by_hop(req.headers);
+    user_header::set(request.headers_mut(), user(&req.api).as_ref());
     if let (Some(_), Some(protocol)) = (&upgrade, protocol) {
         let headers = request.headers_mut();
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -48,6 +51,15 @@ pub async fn forward(mut req: ApiRequest, member: &Member, path: &str) -> ApiRes
         (StatusCode::SWITCHING_PROTOCOLS, Some(client)) => splice(response, client),
         _ => relay_response(response),
     })
+}
+
+/// Returns the user of a request as another node needs it: a local user comes from this host.
+fn user(api: &Api) -> Option<Author> {
+    let mut user = api.user()?.clone();
+    if user.from.is_empty() {
+        user.from.clone_from(&api.info().hostname);
+    }
+    Some(user)
 }
 
 /// Converts a node's response into a response for the client.

@@ -273,7 +273,7 @@ where
                 .message
                 .as_deref()
                 .unwrap_or("the node returned an error without a message");
-            Err(ApiError::new(status, message).with_cause(cause::of_response(header, message)))
+            Err(ApiError::new(status, message).with_cause(cause::of_response(header)))
         }
         _ => Ok(response),
     }

@@ -228,7 +228,7 @@ pub async fn to_all(
             )
         });
     }
-    // Upload in a separate task, because nodes of older releases respond before reading the body.
+    // Upload in a separate task, because a node may respond before reading the body.
     tokio::spawn(async move {
         // After a read error, send no end marker (`None`), so that each node's upload fails.
         while let Ok(piece) = body.next().await.transpose() {

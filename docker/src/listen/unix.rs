@@ -71,9 +71,9 @@ pub fn incoming(
 }
 
 /// Lets `group` reach the sockets in `dir` without listing it. Leaves the directory alone unless
-/// only its owner has access, as after swarmd created it.
+/// swarmd has made it private.
 fn admit(dir: &Path, group: Gid) -> io::Result<()> {
-    if fs::metadata(dir)?.mode() & 0o7777 != 0o700 {
+    if !matches!(fs::metadata(dir)?.mode() & 0o7777, 0o700 | 0o710) {
         return Ok(());
     }
     chown(dir, None, Some(group))?;

@@ -150,6 +150,15 @@ pub async fn rename(req: ApiRequest) -> ApiResult {
 /// `docker update`
 pub async fn update(mut req: ApiRequest) -> ApiResult {
     let mut host: HostConfig = req.json().await?;
+    host.check_limits()?;
+    let container = handle(&req)?.find(req.variable("id"))?.container;
+    let current = container.host.as_ref().map_or(&[][..], |it| &it.ulimits);
+    let mut ulimits = host.ulimits.iter().flatten().cloned();
+    if ulimits.any(|limit| !current.contains(&limit.into())) {
+        return Err(ApiError::bad_request(
+            "the ulimits of a container cannot be updated: create it again with --ulimit",
+        ));
+    }
     check_processors(&host)?;
     // Only an absent PID limit keeps the current one. Zero or less removes it.
     let pids_limit = host.pids_limit.filter(|_| req.version >= PIDS_UPDATE_SINCE);

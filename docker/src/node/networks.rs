@@ -12,6 +12,7 @@ use swarm_docker_api::time::time;
 use swarm_engine::{ContainerView, NetworkDriver, NetworkView};
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{BridgeNetwork, ContainerEndpoint, IpamPool};
+use swarm_proto::validate::network_option;
 
 use super::show::{addresses, endpoint_id, mac_address};
 use crate::request::{ApiRequest, read};
@@ -122,6 +123,10 @@ pub fn bridge(
         return Err(ApiError::unsupported(
             "a bridge with more than one subnet is not supported by this engine",
         ));
+    }
+    for (option, value) in &options {
+        network_option::of_local_bridge(option, value)
+            .map_err(|error| ApiError::bad_request(error.to_string()))?;
     }
     Ok(BridgeNetwork {
         name,

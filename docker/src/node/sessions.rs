@@ -51,6 +51,10 @@ impl Attachment {
             detach_keys: if tty { keys } else { Vec::new() },
         };
         let session = if query.flag("stream") {
+            // Without the input, an attachment shows no more than the log.
+            if streams.stdin {
+                req.api.record_access(&view, &[], tty).await;
+            }
             Some(handle.attach(reference, streams.stdin).await?)
         } else {
             None
@@ -196,6 +200,8 @@ pub async fn exec_start(mut req: ApiRequest) -> ApiResult {
         )));
     }
     handle.check_exec(&exec)?;
+    let view = handle.find(&exec.container)?;
+    req.api.record_access(&view, &exec.command, exec.tty).await;
     // Without a size here, the one from the create request applies.
     let size = console(given.console_size.as_deref());
     if given.detach {

@@ -1,12 +1,17 @@
 //! `docker volume` for this node's volumes.
 
+use std::collections::HashSet;
+
 use http::Method;
 use http::header::{CONTENT_TYPE, USER_AGENT};
+use serde_json::json;
 use swarm_docker_api::common::reject_if_set;
-use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
+use swarm_docker_api::engine::prune::{
+    ConfirmedPrune, PrunableVolume, PruneReport as _, VolumePruneReport,
+};
 use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
 use swarm_engine::{Containers, EventKind, VolumeView};
-use swarm_proto::v1;
+use swarm_proto::{confirmation, v1};
 
 use super::prune_event::emit_prune;
 use crate::request::ApiRequest;
@@ -92,17 +97,66 @@ pub async fn revive(req: ApiRequest) -> ApiResult {
 
 /// `docker volume prune`
 pub async fn prune(req: ApiRequest) -> ApiResult {
+    prune_chosen(handle(&req)?, prune_filter(&req)?).await
+}
+
+/// Lists what `swarm volume prune` asks to confirm. Not part of Docker's API.
+pub async fn list_prunable(req: ApiRequest) -> ApiResult {
+    let chosen = prune_filter(&req)?;
+    let all = handle(&req)?.prunable_volumes().await?;
+    let listed: Vec<_> = all.iter().filter(|it| chosen(it)).map(prunable).collect();
+    ok(&listed)
+}
+
+/// Prunes the listed volumes, or nothing if one of them has changed. Not part of Docker's API.
+pub async fn prune_confirmed(mut req: ApiRequest) -> ApiResult {
+    let ConfirmedPrune { volumes } = req.json().await?;
+    let all = handle(&req)?.prunable_volumes().await?;
+    let current: HashSet<String> = all.iter().map(|it| prunable(it).fingerprint).collect();
+    if let Some(changed) = volumes.iter().find(|it| !current.contains(&it.fingerprint)) {
+        let subject = format!("volume {}", changed.name);
+        return Err(ApiError::conflict(confirmation::outdated_message(&subject)));
+    }
+    let confirmed: HashSet<String> = volumes.into_iter().map(|it| it.fingerprint).collect();
+    prune_chosen(handle(&req)?, |view| {
+        confirmed.contains(&prunable(view).fingerprint)
+    })
+    .await
+}
+
+fn prunable(view: &VolumeView) -> PrunableVolume {
+    let volume = &view.volume;
+    let times = [volume.created_at, volume.last_used_at];
+    let times = times.map(|time| time.map(|it| (it.seconds, it.nanos)));
+    let data = json!([volume.id(), volume.restored_from, volume.serial]);
+    let facts = json!([volume.name, volume.role, volume.generation, times, data]);
+    PrunableVolume {
+        name: volume.name.clone(),
+        fingerprint: confirmation::fingerprint(&facts),
+    }
+}
+
+/// Returns the test for the volumes that the request's filters select.
+fn prune_filter(
+    req: &ApiRequest,
+) -> Result<impl Fn(&VolumeView) -> bool + Send + Sync + use<>, ApiError> {
     let filters = req.filters()?;
     filters.only(&["label", "label!", "all"])?;
     // Before API 1.42, prune also removes named volumes.
     let all = filters
         .flag("all")?
         .unwrap_or(req.version < ApiVersion(1, 42));
-    let chosen = |view: &VolumeView| {
+    Ok(move |view: &VolumeView| {
         let is_superseded = view.volume.role() == v1::VolumeRole::Superseded;
         (all || view.volume.anonymous || is_superseded) && filters.labels(&view.volume.labels)
-    };
-    let pruned = handle(&req)?.prune_volumes(chosen).await?;
-    emit_prune(handle(&req)?, EventKind::Volume, pruned.reclaimed);
+    })
+}
+
+async fn prune_chosen(
+    containers: &Containers,
+    chosen: impl Fn(&VolumeView) -> bool + Send + Sync,
+) -> ApiResult {
+    let pruned = containers.prune_volumes(chosen).await?;
+    emit_prune(containers, EventKind::Volume, pruned.reclaimed);
     ok(&VolumePruneReport::new(pruned.removed, pruned.reclaimed))
 }

@@ -27,9 +27,6 @@ use crate::response::{ApiError, ApiResult, empty, ok};
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between readiness checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Lowest cluster feature level (protocol version) at which managers store the cluster spec's
-/// `docker_extra` field, which holds Docker settings that have no protobuf field.
-const DOCKER_EXTRA_LEVEL: u32 = 5;
 const JOIN_TIMEOUT_MESSAGE: &str = "Timeout was reached before node joined. The attempt to join the swarm will continue in the background. Use the \"docker info\" command to see the current swarm status of your node.";
 
 /// Converts a gRPC error. Like Docker, uses 503 if the node's swarm membership state forbids the
@@ -249,12 +246,6 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     let rotates_key = spec.autolock && wants_new_key;
     spec.rebalance_per_hour = old.rebalance_per_hour;
     spec.allowed = old.allowed;
-    // Managers of older releases cannot store `docker_extra`. Clear that field until all managers
-    // are upgraded, so that the rest of the spec can still be updated.
-    let info = req.api.node_info().await?;
-    if info.feature_level < DOCKER_EXTRA_LEVEL {
-        spec.docker_extra.clear();
-    }
     let update = UpdateClusterRequest {
         version,
         spec: Some(spec),

@@ -6,6 +6,7 @@ pub mod remove;
 use std::time::Duration;
 
 use swarm_docker_api::swarm::network::Network;
+use swarm_proto::host::{HOST_NETWORK, NO_NETWORK};
 use swarm_proto::v1::{ListLocalNetworksRequest, ListNetworksRequest};
 use tokio::time::timeout;
 use tonic::Code;
@@ -173,8 +174,9 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     ok(&found)
 }
 
-fn is_host(network: &Network) -> bool {
-    network.name == "host"
+/// Whether the network stands for a network mode that services can have.
+fn is_mode(network: &Network) -> bool {
+    [HOST_NETWORK, NO_NETWORK].contains(&network.name.as_str())
 }
 
 /// Finds the requested network in `networks`, applying the `scope` and `verbose` parameters.
@@ -186,17 +188,18 @@ pub async fn inspected(req: &ApiRequest, mut networks: Vec<Network>) -> Result<N
     match req.query.get("scope") {
         "" => {}
         scope => {
-            // If the query has `scope=swarm`, report the host network as swarm-scoped. Services can
-            // use it, and clients look up a service's networks in that scope first.
-            let host = networks.iter_mut().find(|network| is_host(network));
-            if let (Some(host), "swarm") = (host, scope) {
-                host.scope = scope.into();
+            // If the query has `scope=swarm`, report "host" and "none" as swarm-scoped. Services can
+            // use them, and clients look up a service's networks in that scope first.
+            for network in &mut networks {
+                if scope == "swarm" && is_mode(network) {
+                    network.scope = scope.into();
+                }
             }
             networks.retain(|network| network.scope == scope);
         }
     }
     let network = find(&networks, req.variable("id"))?;
-    if !network.is_swarm_scoped() || !verbose || is_host(network) {
+    if !network.is_swarm_scoped() || !verbose || is_mode(network) {
         return Ok(network.clone());
     }
     let detail = req.api.network_detail(&network.id).await?;

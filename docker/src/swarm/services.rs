@@ -1,5 +1,6 @@
 //! `docker service`
 
+mod restrictions;
 mod warnings;
 
 use http::StatusCode;
@@ -15,10 +16,6 @@ use tonic::{Code, Status};
 use super::registry_auth;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, created, empty, ok};
-
-/// Lowest cluster feature level (protocol version) at which managers store a service spec's
-/// `docker_extra` field, which holds Docker settings that have no protobuf field.
-const DOCKER_EXTRA_LEVEL: u32 = 3;
 
 /// Maximum attempts of an update that conflicts with the progress of a job or a rolling update.
 const ATTEMPTS: u32 = 5;
@@ -79,10 +76,6 @@ async fn spec(req: &mut ApiRequest) -> Result<ServiceSpec, ApiError> {
         container.pull_auth = auth;
     }
     shown::mark_as_sent(&mut spec);
-    let info = req.api.node_info().await?;
-    if info.feature_level < DOCKER_EXTRA_LEVEL {
-        spec.docker_extra.clear();
-    }
     Ok(spec)
 }
 
@@ -167,12 +160,13 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
             if let Some(old) = service.spec.as_ref().filter(|_| is_unresolved) {
                 kept_image = spec.keep_deployed_image(old);
             }
-            let spec = Some(merged(&service, spec));
+            let spec = merged(&service, spec);
+            restrictions::check_kept(&service, &spec)?;
             let request = UpdateServiceRequest {
                 replace_route_options: true,
                 service_id: service.id,
                 version,
-                spec,
+                spec: Some(spec),
             };
             control.update_service(request).await
         };
@@ -278,7 +272,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
     let r#ref = req.variable("id").to_owned();
     req.api
         .control()
-        .remove_service(RemoveServiceRequest { r#ref })
+        .remove_service(RemoveServiceRequest { r#ref, version: 0 })
         .await
         .map_err(ApiError::from_write_status)?;
     Ok(empty(StatusCode::OK))

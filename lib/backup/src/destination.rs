@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 
 use crate::encryption::MAGIC;
 use crate::file::{NewFile, PARTIAL};
-use crate::layout::VolumeFile;
+use crate::layout::{CLUSTER_FILE, IMAGES, StateFile, VOLUMES, VolumeFile};
 
 /// Levels of directories that a recursive listing enters.
 const DEPTH_MAX: usize = 2;
@@ -229,13 +229,22 @@ fn list(root: &Path, prefix: &str, depth: usize) -> io::Result<Vec<Entry>> {
     let mut found = Vec::new();
     for entry in entries {
         let entry = entry?;
-        // Another writer may have deleted the file since.
-        let (Ok(name), Ok(metadata)) =
-            (entry.file_name().into_string(), fs::metadata(entry.path()))
-        else {
+        // No backup has such a name.
+        let Ok(name) = entry.file_name().into_string() else {
             continue;
         };
-        let (name, size) = (format!("{prefix}{name}"), metadata.len());
+        let name = format!("{prefix}{name}");
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
+        let metadata = match fs::metadata(entry.path()) {
+            Ok(metadata) => metadata,
+            // Another writer has deleted the file since.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !entry.path().is_symlink() => {
+                continue;
+            }
+            Err(error) if may_hold_backups(&name) => return Err(named(error)),
+            Err(_) => continue,
+        };
+        let size = metadata.len();
         if metadata.is_file() {
             found.push(Entry {
                 name,
@@ -243,10 +252,25 @@ fn list(root: &Path, prefix: &str, depth: usize) -> io::Result<Vec<Entry>> {
                 is_archived: false,
             });
         } else if metadata.is_dir() && depth > 0 {
-            found.extend(list(root, &format!("{name}/"), depth - 1)?);
+            found.extend(list(root, &format!("{name}/"), depth - 1).map_err(named)?);
         }
     }
     Ok(found)
+}
+
+/// Whether a path belongs to the layout. A user's other files may share the directory.
+fn may_hold_backups(path: &str) -> bool {
+    let first = path.split('/').next().unwrap_or(path);
+    [VOLUMES, IMAGES].contains(&first) || path == CLUSTER_FILE || StateFile::parse(path).is_some()
+}
+
+/// Checks that files can be created in a directory, which need not exist yet. Leaves nothing behind.
+///
+/// # Errors
+/// Fails with the error of the attempt.
+pub fn check_writable(dir: &Path) -> io::Result<()> {
+    let existing = dir.ancestors().find(|it| it.exists()).unwrap_or(dir);
+    tempfile::tempfile_in(existing).map(drop)
 }
 
 fn create(path: &Path, magic: &[u8], owner: &str) -> io::Result<NewFile> {

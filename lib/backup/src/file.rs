@@ -21,20 +21,22 @@ impl NewFile {
     /// Starts the file that will replace `path`.
     ///
     /// # Errors
-    /// Fails if the directory is not writable, or if `path` is a file whose first bytes differ from
-    /// `magic`, so that a mistyped path destroys nothing but a backup.
+    /// Fails if the directory is not writable, or if `path` is a file that cannot be read or
+    /// does not begin with `magic`, so that a mistyped path destroys nothing but a backup.
     pub fn create(path: &Path, magic: &[u8]) -> io::Result<Self> {
         Self::with_prefix(path, magic, PARTIAL)
     }
 
     /// Like [`Self::create`], with this name prefix for the unfinished file.
     pub(crate) fn with_prefix(path: &Path, magic: &[u8], prefix: &str) -> io::Result<Self> {
-        if let Ok(there) = File::open(path) {
-            let mut head = Vec::new();
-            there.take(magic.len() as u64).read_to_end(&mut head)?;
-            if !magic.starts_with(&head) {
-                return Err(io::Error::other("the file exists and is not a backup"));
-            }
+        let mut head = Vec::new();
+        match File::open(path) {
+            Ok(there) => _ = there.take(magic.len() as u64).read_to_end(&mut head)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+        if !magic.starts_with(&head) {
+            return Err(io::Error::other("the file exists and is not a backup"));
         }
         // Replace the target of a symbolic link, not the link.
         let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;

@@ -50,11 +50,26 @@ pub struct ListError {
     pub cause: io::Error,
 }
 
-/// Lists the backups, and ignores other files. A directory that does not exist has none.
+/// Lists the backups, and ignores other files.
 ///
 /// # Errors
-/// Fails if the destination cannot be listed.
+/// Fails if the destination does not exist or cannot be listed. A path in a bucket exists if it has
+/// an object.
 pub async fn read(destination: &Destination) -> Result<Inventory, ListError> {
+    let absent = |cause| ListError {
+        place: destination.show(""),
+        cause,
+    };
+    if let Destination::Directory(dir) = destination
+        && let Err(error) = tokio::fs::read_dir(dir).await
+    {
+        return Err(absent(io::Error::new(
+            error.kind(),
+            format!(
+                "{error}; a directory is read on the machine that runs this command, also with -H, so check the path and its mount, or run the command on the host that has it"
+            ),
+        )));
+    }
     let mut entries = Vec::new();
     for (dir, is_recursive) in [("", false), (VOLUMES, true), (IMAGES, false)] {
         let listed = destination.list(dir, is_recursive).await;
@@ -63,6 +78,15 @@ pub async fn read(destination: &Destination) -> Result<Inventory, ListError> {
             cause,
         };
         entries.extend(listed.map_err(failed)?);
+    }
+    if let Destination::S3(bucket) = destination
+        && entries.is_empty()
+        && !bucket.address().split().1.is_empty()
+    {
+        return Err(absent(io::Error::new(
+            io::ErrorKind::NotFound,
+            "the bucket has nothing at that path: check the URL; if the backups were deleted from a versioned bucket, see \"Deleted backups\" in docs/recovery.md",
+        )));
     }
     Ok(Inventory::of(&entries, Timestamp::now()))
 }
@@ -84,6 +108,15 @@ impl Inventory {
         all.volumes
             .sort_by_key(|it| (it.file.name.clone(), newest_first(it.file.time, now)));
         all
+    }
+
+    /// Whether there is no backup of any kind.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.states.is_empty()
+            && self.cluster_file.is_none()
+            && self.volumes.is_empty()
+            && self.images.is_empty()
     }
 
     /// Returns the paths of the backups in an archive storage class.
@@ -171,5 +204,23 @@ mod tests {
         assert_eq!((lacks("01"), lacks("03")), ([false; 2], [true; 2]));
         assert!(all.lacks("volumes/db/20260101T000000Z_y_h1.tar.zst.age"));
         assert!(Inventory::default().lacks("cluster.backup"));
+    }
+
+    #[tokio::test]
+    async fn a_directory_that_cannot_be_read_does_not_count_as_empty() {
+        let root = tempfile::tempdir().unwrap();
+        let listed = async |path: &str| read(&Destination::Directory(root.path().join(path))).await;
+        let link = |path: &str| std::os::unix::fs::symlink("/unmounted", root.path().join(path));
+        assert!(listed("missing").await.is_err());
+        link("latest").unwrap();
+        link("latest.backup").unwrap();
+        assert!(listed("").await.unwrap().is_empty());
+        std::fs::create_dir(root.path().join(VOLUMES)).unwrap();
+        for path in ["volumes/db", "images", "cluster.backup"] {
+            link(path).unwrap();
+            let error = listed("").await.unwrap_err().to_string();
+            assert!(error.contains(path), "{error}");
+            std::fs::remove_file(root.path().join(path)).unwrap();
+        }
     }
 }

@@ -27,6 +27,8 @@ pub const CLUSTER_FILE: &str = "cluster.backup";
 pub const MANUAL: &str = "manual";
 /// The directory with one directory for each volume name.
 pub const VOLUMES: &str = "volumes";
+/// The prefix of the files that say which cluster owns the destination.
+pub(crate) const OWNER: &str = ".owner-";
 /// The directory of the images.
 pub const IMAGES: &str = "images";
 const TIME: &str = "%Y%m%dT%H%M%SZ";

@@ -14,8 +14,8 @@ use std::io;
 use swarm_proto::v1::Cluster;
 
 use crate::destination::{Destination, Entry};
+use crate::layout::OWNER;
 
-const OWNER: &str = ".owner-";
 const INTRUDER: &str = ".intruder-";
 const TEXT: &[u8] = b"The name of this file says which swarm writes its backups here.\n";
 /// The writer of a command, as opposed to that of a schedule.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::defaults::{BACKUP_AFTER_LABEL, BACKUP_BEFORE_LABEL, BACKUP_PAUSE_LABEL};
-use swarm_proto::level;
 use swarm_proto::v1::{BackupConsistency, ClusterVolume, Node, Service, Task, VolumeScope};
 
 /// With the value "false" on a volume or a service, excludes the volume unless it is named.
@@ -37,12 +36,11 @@ pub fn unavailable(volume: &ClusterVolume, node: Option<&Node>) -> Option<&'stat
     }
 }
 
-/// Returns the hostnames of the nodes that are too old to report their volumes, sorted. No
-/// [`Selection`] includes those volumes.
+/// Returns the hostnames of the nodes that are too old, sorted. They may not have reported their
+/// volumes, which no [`Selection`] then includes.
 pub fn unreported<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<&'a str> {
-    let described = nodes.into_iter().flat_map(|node| &node.description);
-    let old = described.filter(|known| known.feature_level < level::VOLUMES);
-    let mut hostnames: Vec<&str> = old.map(|known| known.hostname.as_str()).collect();
+    let old = nodes.into_iter().filter(|node| node.is_too_old());
+    let mut hostnames: Vec<&str> = old.map(Node::hostname).collect();
     hostnames.sort_unstable();
     hostnames
 }
@@ -130,8 +128,39 @@ pub fn select<'a>(
     }
 }
 
+/// Volumes that a schedule names, and that one without names would omit: shared or excluded ones.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the present schedule names volumes that are not backed up by default ({}): to keep them, name each volume to back up with --volume; to back up all local volumes instead, add --volumes",
+    .0.join(", ")
+)]
+pub struct Dropped(Vec<String>);
+
+/// Checks that the default selection has every volume that a `former` schedule selects by name.
+///
+/// # Errors
+/// Fails with the names of those that it lacks.
+pub fn check_default_covers<'a>(
+    former: &'a [String],
+    volumes: impl IntoIterator<Item = &'a ClusterVolume> + Clone,
+    services: impl IntoIterator<Item = &'a Service> + Clone,
+    node: impl Fn(&str) -> Option<&'a Node>,
+) -> Result<(), Dropped> {
+    let default = select(&[], volumes.clone(), services.clone(), &node).volumes;
+    let covered = BTreeSet::from_iter(default.iter().map(|(it, _)| (it.name(), &it.node_id)));
+    let mut lacking = select(former, volumes, services, &node).volumes;
+    lacking.retain(|(it, _)| !covered.contains(&(it.name(), &it.node_id)));
+    let names = BTreeSet::from_iter(lacking.iter().map(|(it, _)| it.name().to_owned()));
+    if names.is_empty() {
+        Ok(())
+    } else {
+        Err(Dropped(names.into_iter().collect()))
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use swarm_proto::level;
     use swarm_proto::v1::{
         Annotations, NodeDescription, NodeState, NodeStatus, ServiceSpec, VolumeBinding,
         VolumeDetails,
@@ -197,11 +226,17 @@ mod tests {
         let found = named.volumes.iter().map(|(one, _)| one.name());
         assert!(found.eq(["cached", "nfs"]));
         assert_eq!(named.unknown, ["typo"]);
+
+        let dropped = check_default_covers(&names, &volumes, &services, node);
+        assert_eq!(dropped.unwrap_err().0, ["cached", "nfs"]);
+        for harmless in [&[][..], &["both".to_owned(), "typo".to_owned()]] {
+            assert!(check_default_covers(harmless, &volumes, &services, node).is_ok());
+        }
     }
 
     #[test]
-    fn nodes_below_the_feature_level_are_named() {
-        let nodes = [("new", level::VOLUMES), ("old", level::VOLUMES - 1)];
+    fn nodes_that_are_too_old_are_named() {
+        let nodes = [("new", level::PREVIOUS), ("old", level::PREVIOUS - 1)];
         let nodes = nodes.map(|(hostname, feature_level)| Node {
             description: Some(NodeDescription {
                 hostname: hostname.to_owned(),

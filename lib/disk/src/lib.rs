@@ -95,6 +95,14 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
         dir: &Path,
         cache_bytes: u64,
     ) -> Result<Arc<dyn Database>, DatabaseError>;
+
+    /// Durably deletes the files that hold the content of the closed database in `dir`, including
+    /// earlier values of its keys. After an interruption, the database is unusable until this has
+    /// been repeated.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    async fn erase_database(&self, dir: &Path) -> io::Result<()>;
 }
 
 /// An open file.

@@ -383,6 +383,12 @@ impl Disk for MemoryDisk {
             path: dir.join("db"),
         }))
     }
+
+    async fn erase_database(&self, dir: &Path) -> io::Result<()> {
+        self.faults.write(dir)?;
+        self.state.lock().databases.remove(dir);
+        Ok(())
+    }
 }
 
 #[derive(Debug)]

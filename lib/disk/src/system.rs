@@ -120,6 +120,19 @@ impl Disk for SystemDisk {
         sync_dir(dir)?;
         Ok(Arc::new(Sled { db, path, headroom }))
     }
+
+    async fn erase_database(&self, dir: &Path) -> io::Result<()> {
+        // sled's `conf` file holds no content. It stays, because sled would not sync a new one.
+        for path in self.list(dir)? {
+            let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+            if name == b"db" || name.starts_with(b"snap.") {
+                self.remove(&path)?;
+            } else if name == b"blobs" {
+                self.remove_dir(&path)?;
+            }
+        }
+        sync_dir(dir)
+    }
 }
 
 fn parent(path: &Path) -> io::Result<&Path> {

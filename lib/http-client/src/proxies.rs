@@ -26,7 +26,9 @@ impl Proxies {
             let names = names
                 .iter()
                 .flat_map(|it| [it.to_uppercase(), (*it).to_owned()]);
-            let mut values = names.filter_map(|name| std::env::var(name).ok());
+            // A proxy that is not UTF-8 must fail the request, and not let it go directly.
+            let values = names.filter_map(std::env::var_os);
+            let mut values = values.map(|value| value.to_string_lossy().into_owned());
             values.find(|value| !value.is_empty()).unwrap_or_default()
         };
         Self {

@@ -49,6 +49,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Dispatcher/Session", Allowed::Node),
     ("/swarm.v1.Machines/Claim", Allowed::Node),
     ("/swarm.v1.Machines/ReportCopy", Allowed::Node),
+    ("/swarm.v1.PortTest/Answer", Allowed::Node),
     ("/swarm.v1.Attachments/ListNetworks", Allowed::Node),
     ("/swarm.v1.Attachments/Attach", Allowed::Node),
     ("/swarm.v1.Attachments/Detach", Allowed::Node),
@@ -62,6 +63,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Tasks/Forgotten", Allowed::Node),
     ("/swarm.v1.Tasks/GetFile", Allowed::Node),
     ("/swarm.v1.Tasks/ReportUsage", Allowed::Node),
+    ("/swarm.v1.Tasks/ReportAccess", Allowed::Node),
     ("/swarm.v1.Survivor/GetReplica", Allowed::Certified),
     ("/swarm.v1.Survivor/HandOver", Allowed::Node),
     ("/swarm.v1.VolumeTransfers/UpdateMove", Allowed::Node),
@@ -322,10 +324,6 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ),
     (
         "/swarm.v1.VolumeControl/AdoptVolume",
-        Allowed::ManagerOrLocal(Admin),
-    ),
-    (
-        "/swarm.v1.VolumeControl/PlaceVolume",
         Allowed::ManagerOrLocal(Admin),
     ),
     (

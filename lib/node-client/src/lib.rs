@@ -5,6 +5,7 @@
 
 pub mod half_closed;
 pub mod retained_logs;
+pub mod user_header;
 
 use std::io;
 use std::time::Duration;
@@ -17,8 +18,8 @@ use http_body_util::Empty;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use swarm_proto::cause::is_unknown_method;
 use swarm_proto::defaults::MESSAGE_MAX;
+use swarm_proto::v1::Author;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::windows;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -34,8 +35,7 @@ pub trait Nodes: Send + Sync + 'static {
     /// Opens a new HTTP/1.1 connection to a node's API.
     ///
     /// # Errors
-    /// Fails with `NotFound` if the node does not exist, `Unimplemented` if its version is too old
-    /// to be reached, and `Unavailable` if it does not respond.
+    /// Fails with `NotFound` if the node does not exist, and `Unavailable` if it does not respond.
     fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, Status>>;
 
     /// Returns the cluster's largest allowance for distance; see [`swarm_proto::liveness`].
@@ -87,7 +87,20 @@ pub const GRPC: &str = "/swarm/grpc";
 /// # Errors
 /// Fails like [`send_request`].
 pub async fn local(nodes: &dyn Nodes, node_id: &str) -> Result<NodeLocalClient<Channel>, Status> {
-    let channel = channel_with_window(nodes, node_id, windows::NARROW).await?;
+    let channel = channel_with_window(nodes, node_id, None, windows::NARROW).await?;
+    Ok(NodeLocalClient::new(channel).max_decoding_message_size(MESSAGE_MAX))
+}
+
+/// Like [`local`], for requests that the node records under the name of `user`.
+///
+/// # Errors
+/// Fails like [`send_request`].
+pub async fn local_for(
+    nodes: &dyn Nodes,
+    node_id: &str,
+    user: &Author,
+) -> Result<NodeLocalClient<Channel>, Status> {
+    let channel = channel_with_window(nodes, node_id, Some(user), windows::NARROW).await?;
     Ok(NodeLocalClient::new(channel).max_decoding_message_size(MESSAGE_MAX))
 }
 
@@ -96,20 +109,22 @@ pub async fn local(nodes: &dyn Nodes, node_id: &str) -> Result<NodeLocalClient<C
 /// # Errors
 /// Fails like [`send_request`].
 pub async fn channel(nodes: &dyn Nodes, node_id: &str) -> Result<Channel, Status> {
-    channel_with_window(nodes, node_id, windows::BULK).await
+    channel_with_window(nodes, node_id, None, windows::BULK).await
 }
 
 /// Like [`channel`], with a flow control window of `window` bytes per stream.
 async fn channel_with_window(
     nodes: &dyn Nodes,
     node_id: &str,
+    user: Option<&Author>,
     window: u32,
 ) -> Result<Channel, Status> {
-    let request = Request::post(GRPC)
+    let mut request = Request::post(GRPC)
         .header(CONNECTION, "Upgrade")
         .header(UPGRADE, "h2c")
         .body(Empty::<Bytes>::new())
         .map_err(|error| Status::internal(error.to_string()))?;
+    user_header::set(request.headers_mut(), user);
     let response = send_request(nodes, node_id, request).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let message = format!(
@@ -130,19 +145,6 @@ async fn channel_with_window(
         .initial_connection_window_size(windows::CONNECTION);
     let channel = endpoint.connect_with_connector(connector).await;
     channel.map_err(|error| connection_lost(node_id, &error))
-}
-
-/// Returns a function that explains the error of a node whose release lacks `feature`.
-pub fn needing(feature: &'static str) -> impl Fn(Status) -> Status {
-    move |status| {
-        if is_unknown_method(&status) {
-            Status::unimplemented(format!(
-                "the node's swarmd is too old for {feature}; upgrade it"
-            ))
-        } else {
-            status
-        }
-    }
 }
 
 fn connection_lost(node_id: &str, error: &dyn std::error::Error) -> Status {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use swarm_proto::id::{ID_LEN, is_id};
-use swarm_proto::level;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{ListRetainedLogsRequest, ListRetainedLogsResponse, Node, Task, TaskState};
 use tonic::Status;
@@ -82,13 +81,10 @@ impl Searchable {
     }
 }
 
-/// Selects those `nodes` whose release keeps logs beyond the task history.
+/// Selects those `nodes` that are not too old to search their logs.
 pub fn searchable<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Searchable {
     let mut found = Searchable::default();
-    for node in nodes
-        .into_iter()
-        .filter(|node| node.feature_level() >= level::DEPLOYMENTS)
-    {
+    for node in nodes.into_iter().filter(|node| !node.is_too_old()) {
         if node.is_ready() {
             found.ready.push(node.id.clone())
         } else {

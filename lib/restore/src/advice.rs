@@ -106,7 +106,7 @@ fn recommend(words: &Wording<'_>, given: &Giving<'_>, lost: &ClusterVolume) -> S
     }
 }
 
-/// Gives the steps for what a move has left, which also work with a node that is too old for a restore.
+/// Gives the steps for what a move has left, if only this volume is to be restored.
 fn by_hand(copy: &DataCopy) -> String {
     let (name, host) = (&copy.volume_name, &copy.hostname);
     if copy.state() != CopyState::Superseded || copy.name != *name {

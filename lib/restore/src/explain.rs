@@ -1,6 +1,6 @@
 //! The messages for the steps of a restore.
 
-use swarm_proto::v1::{ClaimedSlot, ClusterVolume, CopyState, DataCopy};
+use swarm_proto::v1::{BackupRecord, ClaimedSlot, ClusterVolume, CopyState, DataCopy};
 
 use crate::history::is_spare;
 use crate::standbys::surviving_companion;
@@ -22,9 +22,10 @@ pub(crate) fn step(words: &Wording<'_>, step: &Step<'_>, location: &str) -> Stri
         Step::Skip(backup, why) => skip(backup, why),
         Step::Lost(volume, slot, unusable) => lost(words, (volume, slot), unusable, location),
         Step::OnlyPredecessor(volume, _, backup) => format!(
-            "{slots} waits for volume {} on {}, which has no backup in {location}, but began with the files of an earlier volume: to use {} instead, run {}",
+            "{slots} waits for volume {} on {}, {}, but which began with the files of an earlier volume: to use {} instead, run {}",
             volume.name(),
             volume.hostname,
+            lacking_backup(words, volume, location),
             words.backup(backup),
             restore_command("", volume.name(), backup)
         ),
@@ -79,43 +80,93 @@ fn change(words: &Wording<'_>, given: &Giving<'_>) -> String {
             let (name, host) = (&source.name, &source.hostname);
             format!("Volume {name} on {host} has the newest data of {slots}.")
         }
-        _ => match given.backup {
-            Some(it) => format!(
-                "Restore {copy}{for_slots}; it is newer than the backup {}.",
-                words.backup(it)
-            ),
-            None => format!("Restore {copy}{for_slots}; it has no backup."),
-        },
+        _ => {
+            let recorded = given.instead_of.and_then(|it| it.last_backup.as_ref());
+            let comparison = match (given.unseen, given.backup, recorded) {
+                (Some(it), ..) => format!("{} may be newer", words.recorded(it)),
+                (None, Some(it), _) => format!("it is newer than the backup {}", words.backup(it)),
+                (None, None, Some(it)) => format!("it is newer than {}", words.recorded(it)),
+                (None, None, None) => "it has no backup".to_owned(),
+            };
+            format!("Restore {copy}{for_slots}; {comparison}.")
+        }
     }
 }
 
 /// Shows the source and the newest of the copies that may be newer, and how to get each.
 fn choice(words: &Wording<'_>, given: &Giving<'_>) -> String {
     let (source, holder) = (given.source, given.instead_of);
-    let Some(newer) = given.newer.first() else {
-        return change(words, given);
-    };
-    let lost = holder.filter(|it| it.id == newer.volume_id && is_spare(newer));
-    let use_newer = match (words.obstacle(newer), lost) {
-        _ if holder.is_some_and(|it| it.id == newer.id) => "change nothing".to_owned(),
-        (Some(remedy), Some(lost)) => {
-            format!("{remedy}, and run `swarm node restore {}`", lost.hostname)
-        }
-        (Some(remedy), None) => format!("{remedy}, and run {}", words.command(newer, holder)),
-        (None, Some(lost)) => format!("run `swarm node restore {}`", lost.hostname),
-        (None, None) => format!("run {}", words.command(newer, holder)),
+    let (mut rivals, mut ways) = (Vec::new(), Vec::new());
+    if let Some(newer) = given.newer.first() {
+        rivals.push(format!(
+            "{} {}",
+            words.dated(newer),
+            relation(newer, source)
+        ));
+        ways.push(use_copy(words, newer, holder));
+    }
+    if let Some(record) = given.unseen {
+        rivals.push(format!("{} may be newer", words.recorded(record)));
+        ways.push(use_recorded(given.name, record));
+    }
+    let subject = if given.slots.is_empty() {
+        format!("volume {}", given.name)
+    } else {
+        slot_names(&given.slots)
     };
     let use_older = match holder {
         None if source.is_backup() => restore_command("--replace ", given.name, source),
         _ => words.command(source, holder),
     };
     format!(
-        "{} would get {}, but {} {}: to use the newer data, {use_newer}; to use the older data anyway, run {use_older}",
-        slot_names(&given.slots),
+        "{subject} would get {}, but {}: to use the newer data, {}; to use the older data anyway, run {use_older}",
         words.dated(source),
-        words.dated(newer),
-        relation(newer, source)
+        rivals.join(", and "),
+        ways.join(", or ")
     )
+}
+
+/// Says how the slots of `holder` get a copy on a node.
+fn use_copy(words: &Wording<'_>, copy: &DataCopy, holder: Option<&ClusterVolume>) -> String {
+    let lost = holder.filter(|it| it.id == copy.volume_id && is_spare(copy));
+    match (words.obstacle(copy), lost) {
+        _ if holder.is_some_and(|it| it.id == copy.id) => "change nothing".to_owned(),
+        (Some(remedy), Some(lost)) => {
+            format!("{remedy}, and run `swarm node restore {}`", lost.hostname)
+        }
+        (Some(remedy), None) => format!("{remedy}, and run {}", words.command(copy, holder)),
+        (None, Some(lost)) => format!("run `swarm node restore {}`", lost.hostname),
+        (None, None) => format!("run {}", words.command(copy, holder)),
+    }
+}
+
+/// Says how to restore a recorded backup as the volume `name`. Its location is a URL or "HOST:PATH".
+fn use_recorded(name: &str, record: &BackupRecord) -> String {
+    let command = |file: &str| {
+        let backup = DataCopy {
+            name: file.to_owned(),
+            ..DataCopy::default()
+        };
+        restore_command("", name, &backup)
+    };
+    match record.location.split_once(':') {
+        Some((host, path)) if !path.starts_with("//") => {
+            format!("run {} on {host}", command(path))
+        }
+        Some(_) => format!("run {}", command(&record.location)),
+        None => format!("run {}", command("FILE")),
+    }
+}
+
+/// Says that `location` has no backup of the volume, and where its last one is if it has one.
+fn lacking_backup(words: &Wording<'_>, volume: &ClusterVolume, location: &str) -> String {
+    match &volume.last_backup {
+        Some(record) => format!(
+            "for which {} was not found in {location}",
+            words.recorded(record)
+        ),
+        None => format!("which has no backup in {location}"),
+    }
 }
 
 /// Says how certain it is that `newer` has writes which `source` lacks.
@@ -192,8 +243,10 @@ fn lost(
     location: &str,
 ) -> String {
     let (name, host) = (volume.name(), &volume.hostname);
-    let last = volume.last_backup.iter().find(|it| !it.location.is_empty());
-    let last = last.map(|it| format!(" (the last one was written to {})", it.location));
+    let restore = match &volume.last_backup {
+        Some(record) => use_recorded(name, record),
+        None => "restore it from another location".to_owned(),
+    };
     let newest = unusable.iter().max_by_key(|it| it.serial);
     let remedy = newest.and_then(|it| {
         let obstacle = words.obstacle(it)?;
@@ -203,9 +256,9 @@ fn lost(
         ))
     });
     format!(
-        "{} waits for volume {name} on {host}, which has no backup in {location}{}: {}restore it from another location, or start empty with `swarm volume forget {name} --node {host}`",
+        "{} waits for volume {name} on {host}, {}: {}{restore}, or start empty with `swarm volume forget {name} --node {host}`",
         slot_names(std::slice::from_ref(slot)),
-        last.unwrap_or_default(),
+        lacking_backup(words, volume, location),
         remedy.unwrap_or_default()
     )
 }

@@ -43,6 +43,18 @@ pub fn plan(
         }
     };
     let mut steps = select(inventory, &request.backups, scope);
+    for step in &mut steps {
+        if let Step::Give(given) = step {
+            given.unseen = given.newer_elsewhere(&request.backups);
+            // An intact volume is kept, and a rehearsal gives up nothing.
+            given.needs_choice |= given.unseen.is_some()
+                && scope != Scope::Replacing
+                && !inventory.cluster.rehearsal
+                && given
+                    .instead_of
+                    .is_some_and(|it| !inventory.is_available(it));
+        }
+    }
     if request.scope() == RestoreScope::Cluster {
         // Each earlier restore has left such a series of backups.
         steps.retain(|it| !matches!(it, Step::Skip(_, Skip::Succeeded(_))));
@@ -77,7 +89,7 @@ fn of_single(
     given: Result<Giving<'_>, PlanError>,
     request: &PlanRestoreRequest,
 ) -> RestoreStep {
-    let given = match given {
+    let mut given = match given {
         Ok(given) => given,
         Err(error) => {
             return RestoreStep {
@@ -87,6 +99,8 @@ fn of_single(
             };
         }
     };
+    // Naming a file or a copy is a decision against other backups.
+    given.unseen = given.newer_elsewhere(&request.backups);
     let mut step = convert(words, &Step::Give(given), request);
     if let Some(data) = &mut step.data {
         data.replace = request.replace;
@@ -115,7 +129,10 @@ fn convert(words: &Wording<'_>, step: &Step<'_>, request: &PlanRestoreRequest) -
         Step::Give(given) => {
             data = wanted(words.inventory, given);
             converted.warnings = explain::warnings(words, given);
-            converted.newer_backup = given.newer_elsewhere().unwrap_or_default().to_owned();
+            converted.newer_backup = given
+                .unseen
+                .map(|it| it.location.clone())
+                .unwrap_or_default();
             if given.needs_choice {
                 RestoreStepKind::Choice
             } else {

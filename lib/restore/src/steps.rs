@@ -1,6 +1,6 @@
 //! The steps of a restore.
 
-use swarm_proto::v1::{ClaimedSlot, ClusterVolume, DataCopy};
+use swarm_proto::v1::{BackupRecord, ClaimedSlot, ClusterVolume, CopyState, DataCopy};
 
 use crate::history::date;
 
@@ -41,6 +41,8 @@ pub(crate) struct Giving<'a> {
     pub node_id: Option<&'a str>,
     /// The copies that may be newer than `source`.
     pub newer: Vec<&'a DataCopy>,
+    /// The last backup of `instead_of`, if it may be newer too and the location lacks it.
+    pub unseen: Option<&'a BackupRecord>,
     /// Whether the user has yet to decide against those.
     pub needs_choice: bool,
     /// The newest backup, if `source` is none.
@@ -73,21 +75,30 @@ impl<'a> Giving<'a> {
             host: None,
             node_id: None,
             newer: Vec::new(),
+            unseen: None,
             needs_choice: false,
             backup: None,
         }
     }
 
-    /// Returns the location of a backup that the cluster knows to be newer than all that were considered.
-    pub fn newer_elsewhere(&self) -> Option<&'a str> {
-        let considered = [self.source].into_iter().chain(self.backup);
-        let newest = considered
+    /// Returns the last backup that the cluster has recorded, if it is not among `backups` and may be newer
+    /// than the source.
+    pub fn newer_elsewhere(&self, backups: &[DataCopy]) -> Option<&'a BackupRecord> {
+        let (holder, source) = (self.instead_of?, self.source);
+        let last = holder.last_backup.as_ref()?;
+        let recorded = last.time?;
+        // A restored volume's record is that of the backup which it stems from.
+        let own = backups
+            .iter()
+            .filter(|it| it.volume_id == holder.id || it.volume_id == source.volume_id);
+        let is_seen = own
             .filter_map(|it| it.time)
-            .map(|at| at.seconds)
-            .max()?;
-        let last = self.instead_of?.last_backup.as_ref()?;
-        let is_newer = last.time?.seconds > newest.saturating_add(DATE_TOLERANCE);
-        (is_newer && !last.location.is_empty()).then_some(&last.location)
+            .any(|at| at.seconds.saturating_add(DATE_TOLERANCE) >= recorded.seconds);
+        let may_be_newer = match source.time {
+            Some(at) => (recorded.seconds, recorded.nanos) > (at.seconds, at.nanos),
+            None => source.state() != CopyState::Volume,
+        };
+        (may_be_newer && !is_seen).then_some(last)
     }
 
     /// Returns the backup that is newer than the source, and is not used.

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use swarm_proto::time::ago;
-use swarm_proto::v1::{ClaimedSlot, ClusterVolume, CopyState, DataCopy, VolumeBinding};
+use swarm_proto::v1::{
+    BackupRecord, ClaimedSlot, ClusterVolume, CopyState, DataCopy, VolumeBinding,
+};
 
 use crate::inventory::Inventory;
 
@@ -62,7 +64,11 @@ pub struct Wording<'a> {
 impl Wording<'_> {
     /// Returns " from 5 minutes ago", or nothing if the age is unknown.
     pub(crate) fn age(&self, copy: &DataCopy) -> String {
-        match (copy.time, self.now) {
+        self.since(copy.time)
+    }
+
+    fn since(&self, time: Option<Timestamp>) -> String {
+        match (time, self.now) {
             (Some(time), Some(now)) => format!(" from {}", ago(Some(&time), now)),
             (Some(time), None) => format!(" from {}", exact(time)),
             (None, _) => String::new(),
@@ -78,6 +84,15 @@ impl Wording<'_> {
             backup.hostname,
             self.age(backup)
         )
+    }
+
+    /// Names a backup that the cluster has recorded: "the last backup from 2 hours ago (h1:/mnt/…)".
+    pub(crate) fn recorded(&self, record: &BackupRecord) -> String {
+        let age = self.since(record.time);
+        match record.location.as_str() {
+            "" => format!("the last backup{age}"),
+            location => format!("the last backup{age} ({location})"),
+        }
     }
 
     /// Names a copy with its age: "the standby of data on h4 from 5 minutes ago".

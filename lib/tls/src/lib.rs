@@ -21,7 +21,7 @@ use rustls::{
 use x509_parser::parse_x509_certificate;
 
 /// The reason for rejecting every certificate on a host that trusts none.
-pub const NO_ROOTS: &str = "this machine has no root certificates for verifying TLS servers: install the package ca-certificates";
+pub const NO_ROOTS: &str = "this machine has no root certificates for verifying TLS servers: install the package ca-certificates, and check that SSL_CERT_FILE and SSL_CERT_DIR are unset or readable";
 
 /// Returns the cryptography that all of our TLS connections use.
 #[must_use]

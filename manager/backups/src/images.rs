@@ -119,6 +119,7 @@ async fn save(schedule: &Schedule<'_>, key: &ScheduleKey, image: &ClusterImage) 
         digest: image.digest.clone(),
         scheduled: Some((key.id(), own.clone())),
     };
+    schedule.check_directory().with_context(place)?;
     let sink = schedule.destination.create(&file.path(), MAGIC, &own).await;
     let to = (sink.with_context(place)?, Arc::new(key.encryption()?));
     let saved = async {

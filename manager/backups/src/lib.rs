@@ -2,6 +2,7 @@
 //! pushed images that are in use.
 
 mod audit;
+mod directory;
 mod images;
 pub mod remote;
 mod retention;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use swarm_backup::selection::consistency;
 use swarm_backup::terms::Terms;
-use swarm_node_client::{Nodes, channel, needing};
+use swarm_node_client::{Nodes, channel};
 use swarm_proto::v1::volume_backups_client::VolumeBackupsClient;
 use swarm_proto::v1::{BackupConsistency, BackupVolumeRequest, SlotClaim};
 use swarm_store::State;
@@ -17,11 +17,6 @@ pub async fn connect(
     node_id: &str,
 ) -> Result<VolumeBackupsClient<Channel>, Status> {
     Ok(VolumeBackupsClient::new(channel(nodes, node_id).await?))
-}
-
-/// Explains the error of a node that does not know the service.
-pub fn explained(status: Status) -> Status {
-    needing("backups of volumes")(status)
 }
 
 /// Adds what only a manager knows to a request for a volume on the node `node_id`. Keeps what another

@@ -1,5 +1,6 @@
 //! What the backups of the state, the volumes and the images share.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use swarm_s3::{Bucket, SCHEME};
 use swarm_store::{Consensus, State};
 use tokio::sync::Notify;
 
+use crate::directory::Directory;
 use crate::retention::Policy;
 use crate::timing::BACKUP_RETRY;
 
@@ -30,6 +32,8 @@ pub struct Context {
     pub relay: Relay,
     /// Its node.
     pub own: NodeId,
+    /// The file in which it remembers the directories that have its backups.
+    pub directory_file: PathBuf,
 }
 
 /// One version of the cluster's schedule, on one manager.
@@ -120,8 +124,36 @@ impl<'a> Schedule<'a> {
         manager.is_some_and(|node| node.id == *self.context.own)
     }
 
+    /// Returns a file's location as the cluster records it.
+    fn location(&self, path: &str) -> String {
+        let location = self.destination.show(path);
+        if self.is_bucket() {
+            return location;
+        }
+        let state = self.context.consensus.store().state();
+        format!("{}:{location}", state.hostname_of(&self.context.own))
+    }
+
+    /// Returns the location, unless it is a bucket.
+    fn directory(&self) -> Option<Directory<'_>> {
+        let Destination::Directory(path) = &self.destination else {
+            return None;
+        };
+        Some(Directory {
+            path,
+            node_id: &self.context.own,
+            history_file: &self.context.directory_file,
+        })
+    }
+
+    /// Fails if the disk of the directory seems to be absent.
+    pub fn check_directory(&self) -> Result<()> {
+        self.directory()
+            .map_or(Ok(()), |directory| directory.check())
+    }
+
     /// Records a backup of a volume; of the state if `volume_id` is empty. The backup is good even if
-    /// that fails, as among older managers.
+    /// that fails.
     pub async fn record(
         &self,
         volume_id: &str,
@@ -129,11 +161,10 @@ impl<'a> Schedule<'a> {
         time: Timestamp,
         details: BackupRecord,
     ) {
-        let mut location = self.destination.show(path);
-        if !self.is_bucket() {
-            let state = self.context.consensus.store().state();
-            location = format!("{}:{location}", state.hostname_of(&self.context.own));
+        if let Some(directory) = self.directory() {
+            directory.remember();
         }
+        let location = self.location(path);
         let request = RecordBackupRequest {
             volume_id: volume_id.to_owned(),
             backup: Some(BackupRecord {

@@ -125,6 +125,7 @@ async fn attempt(schedule: &Schedule<'_>, progress: &mut Progress) -> Result<Dur
     }
     let own = schedule.context.own.to_string();
     let writers = [format!("{own}-early"), own.clone()];
+    schedule.check_directory()?;
     let entries = schedule.destination.list("", false).await?;
     let [early, regular] = writers.each_ref().map(|writer| {
         let files = entries.iter().filter_map(|it| StateFile::parse(&it.name));

@@ -158,6 +158,7 @@ impl Scheduler<'_> {
         let turn = self.turns.wait(volume).await;
         let now = Timestamp::now();
         let file = VolumeFile::of(volume, now)?;
+        schedule.check_directory().with_context(|| self.place())?;
         let entries = schedule.destination.list(&file.dir(), false).await;
         let entries = entries.with_context(|| self.place())?;
         let older = entries.iter().filter_map(|it| VolumeFile::parse(&it.name));
@@ -261,7 +262,7 @@ impl Scheduler<'_> {
             remote::complete(&mut request, &terms, &state, &volume.node_id);
             let mut holder = remote::connect(&context.relay, &volume.node_id).await?;
             let response = holder.backup_volume(terms.request(request)?).await;
-            Ok(response.map_err(remote::explained)?.into_inner())
+            Ok(response?.into_inner())
         };
         let to = (sink, Arc::new(self.key.encryption()?));
         let received = receive::volume(request, to, turn, |_, _| {}).await;

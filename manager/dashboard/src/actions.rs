@@ -1,9 +1,14 @@
 //! Changes made from the dashboard. They use the same requests and checks as the CLI.
+//!
+//! `confirmed` is the fingerprint of what the dialog showed; see [`crate::plans`]. An action checks it
+//! against the object that it reads, and makes its write conditional on that object's version.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use swarm_docker_http::Services;
+use swarm_proto::confirmation;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::image::ImageRef;
 use swarm_proto::keyword::Keyword as _;
@@ -12,50 +17,92 @@ use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::{
     GetNodeRequest, GetServiceRequest, NodeAvailability, RegistryAuth, RemoveServiceRequest,
-    ResolveImageRequest, RollbackServiceRequest, ServiceSpec, UndoStackRequest, UpdateNodeRequest,
-    UpdateServiceRequest,
+    ResolveImageRequest, RollbackServiceRequest, Service, ServiceSpec, UndoStackRequest,
+    UpdateNodeRequest, UpdateServiceRequest,
 };
-use swarm_store::State;
-use tonic::Status;
+use swarm_store::{State, Store};
+use tonic::{Code, Status};
+
+use crate::plans;
 
 /// Timeout for resolving a tag to a digest.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum attempts of a write that conflicts with other changes, such as the progress of an update.
+const ATTEMPTS: usize = 10;
 
 /// Returns a client of the managers' Control API.
 pub fn control(services: &Services) -> ControlClient<Services> {
     ControlClient::new(services.clone()).max_decoding_message_size(MESSAGE_MAX)
 }
 
+/// Repeats a conditional write while the object's version changes under it.
+async fn retrying<T, F: Future<Output = Result<T, Status>>>(
+    attempt: impl Fn() -> F,
+) -> Result<T, Status> {
+    for _ in 1..ATTEMPTS {
+        match attempt().await {
+            Err(status) if status.code() == Code::Aborted => {}
+            result => return result,
+        }
+    }
+    attempt().await
+}
+
+/// Reads a service. Fails if it has changed since its dialog was shown.
+async fn confirmed_service(
+    services: &Services,
+    id: &str,
+    confirmed: &str,
+) -> Result<Service, Status> {
+    let request = GetServiceRequest {
+        r#ref: id.to_owned(),
+    };
+    let service = control(services).get_service(request).await?.into_inner();
+    let subject = format!("service {}", service.name());
+    confirmation::check(confirmed, &confirmation::of_service(&service), &subject)?;
+    Ok(service)
+}
+
 /// Changes a service's spec, and returns the managers' warnings.
 async fn change(
     services: &Services,
     id: &str,
-    change: impl FnOnce(&mut ServiceSpec) -> Result<(), Status>,
+    confirmed: &str,
+    change: impl Fn(&mut ServiceSpec) -> Result<(), Status>,
 ) -> Result<Vec<String>, Status> {
-    let mut control = control(services);
-    let request = GetServiceRequest {
-        r#ref: id.to_owned(),
-    };
-    let service = control.get_service(request).await?.into_inner();
-    let version = service.version();
-    let mut spec = service.spec.unwrap_or_default();
-    change(&mut spec)?;
-    let request = UpdateServiceRequest {
-        replace_route_options: true,
-        service_id: service.id,
-        version,
-        spec: Some(spec),
-    };
-    Ok(warnings(&control.update_service(request).await?))
+    retrying(|| async {
+        let service = confirmed_service(services, id, confirmed).await?;
+        let version = service.version();
+        let mut spec = service.spec.unwrap_or_default();
+        change(&mut spec)?;
+        let request = UpdateServiceRequest {
+            replace_route_options: true,
+            service_id: service.id,
+            version,
+            spec: Some(spec),
+        };
+        Ok(warnings(&control(services).update_service(request).await?))
+    })
+    .await
 }
 
-/// Sets a fixed number of replicas, which turns autoscaling off.
-pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), Status> {
-    change(services, id, |spec| {
+/// Sets a fixed number of replicas, which turns autoscaling off. `from` is the number that the dialog
+/// showed, which the autoscaler changes without changing the fingerprint.
+pub async fn scale(
+    services: &Services,
+    id: &str,
+    confirmed: &str,
+    from: Option<u64>,
+    replicas: u64,
+) -> Result<(), Status> {
+    change(services, id, confirmed, |spec| {
         if spec.replicated().is_none() {
             return Err(Status::invalid_argument(
                 "scale can only be used with replicated mode",
             ));
+        }
+        if from.is_some() && from != plans::replicas(spec) {
+            return Err(confirmation::outdated(&format!("service {}", spec.name())));
         }
         spec.replicate(replicas, None);
         Ok(())
@@ -77,6 +124,7 @@ pub async fn update(
     services: &Services,
     state: &State,
     id: &str,
+    confirmed: &str,
     image: &str,
 ) -> Result<Vec<String>, Status> {
     if image.is_empty() {
@@ -105,16 +153,16 @@ pub async fn update(
             }
         }
         // Another user has pushed the tag, so the managers choose the image.
-        Err(status) if status.code() == tonic::Code::FailedPrecondition => {}
+        Err(status) if status.code() == Code::FailedPrecondition => {}
         Err(status) => match stored.and_then(|old| wanted.keep_deployed_image(old)) {
             Some(warning) => warnings.push(warning),
-            None if status.code() == tonic::Code::NotFound => return Err(status),
+            None if status.code() == Code::NotFound => return Err(status),
             // As in the CLI, each node resolves a new tag itself.
             None => {}
         },
     }
     let wanted = wanted.task.unwrap_or_default();
-    let changed = change(services, id, |spec| {
+    let changed = change(services, id, confirmed, |spec| {
         let task = spec.task.get_or_insert_default();
         if let Some(container) = &wanted.container {
             let own = task.container.get_or_insert_default();
@@ -131,8 +179,8 @@ pub async fn update(
 }
 
 /// Replaces a service's tasks without changing their configuration.
-pub async fn restart(services: &Services, id: &str) -> Result<(), Status> {
-    change(services, id, |spec| {
+pub async fn restart(services: &Services, id: &str, confirmed: &str) -> Result<(), Status> {
+    change(services, id, confirmed, |spec| {
         spec.task.get_or_insert_default().force_update += 1;
         Ok(())
     })
@@ -141,30 +189,43 @@ pub async fn restart(services: &Services, id: &str) -> Result<(), Status> {
 }
 
 /// Rolls a service back to revision `to`, or to the previous one if that is 0.
-pub async fn roll_back(services: &Services, id: &str, to: u64) -> Result<(), Status> {
-    let request = RollbackServiceRequest {
-        r#ref: id.to_owned(),
-        to,
-        ..RollbackServiceRequest::default()
-    };
-    control(services).rollback_service(request).await?;
-    Ok(())
+pub async fn roll_back(
+    services: &Services,
+    id: &str,
+    confirmed: &str,
+    to: u64,
+) -> Result<(), Status> {
+    retrying(|| async {
+        let service = confirmed_service(services, id, confirmed).await?;
+        let request = RollbackServiceRequest {
+            version: service.version(),
+            r#ref: service.id,
+            to,
+        };
+        control(services).rollback_service(request).await.map(drop)
+    })
+    .await
 }
 
 /// Removes a service. Its volumes stay.
-pub async fn remove(services: &Services, id: &str) -> Result<(), Status> {
-    let request = RemoveServiceRequest {
-        r#ref: id.to_owned(),
-    };
-    control(services).remove_service(request).await?;
-    Ok(())
+pub async fn remove(services: &Services, id: &str, confirmed: &str) -> Result<(), Status> {
+    retrying(|| async {
+        let service = confirmed_service(services, id, confirmed).await?;
+        let request = RemoveServiceRequest {
+            version: service.version(),
+            r#ref: service.id,
+        };
+        control(services).remove_service(request).await.map(drop)
+    })
+    .await
 }
 
-/// Reverts a stack's last deployment, and returns the steps. With `dry_run`, changes nothing.
-pub async fn undo_stack(services: &Services, name: &str, dry_run: bool) -> Result<Value, Status> {
+/// Returns the plan that reverts a stack's last deployment. Carries it out only if it is `confirmed`.
+pub async fn undo_stack(services: &Services, name: &str, confirmed: &str) -> Result<Value, Status> {
     let request = UndoStackRequest {
         name: name.to_owned(),
-        dry_run,
+        dry_run: confirmed.is_empty(),
+        confirmed: confirmed.to_owned(),
         ..UndoStackRequest::default()
     };
     let plan = control(services).undo_stack(request).await?.into_inner();
@@ -172,34 +233,49 @@ pub async fn undo_stack(services: &Services, name: &str, dry_run: bool) -> Resul
         let action = step.action().as_str_name().trim_start_matches("STACK_ACTION_");
         json!({"action": action.to_lowercase(), "kind": step.kind().word(), "name": step.name, "detail": step.detail})
     });
-    Ok(json!({"steps": steps.collect::<Value>(), "warnings": plan.warnings}))
+    Ok(json!({
+        "steps": steps.collect::<Value>(),
+        "warnings": plan.warnings,
+        "undoes": plan.undoes,
+        "fingerprint": plan.fingerprint,
+    }))
 }
 
 /// Sets a node's availability to "active", "pause" or "drain". As with `swarm node drain`, a drain
-/// moves the tasks gradually.
+/// moves the tasks gradually. A confirmed request fails if the node has a task that is not `listed`.
 pub async fn set_availability(
     services: &Services,
+    store: &Store,
     id: &str,
+    confirmed: &str,
+    listed: &BTreeSet<String>,
     availability: &str,
 ) -> Result<(), Status> {
     let availability = NodeAvailability::from_word(availability)
         .ok_or_else(|| Status::invalid_argument("availability must be active, pause or drain"))?;
-    let mut control = control(services);
-    let request = GetNodeRequest {
-        r#ref: id.to_owned(),
-    };
-    let node = control.get_node(request).await?.into_inner();
-    let version = node.version();
-    let mut spec = node.spec.unwrap_or_default();
-    spec.set_availability(availability);
-    spec.rolling_drain = availability == NodeAvailability::Drain;
-    let request = UpdateNodeRequest {
-        node_id: node.id,
-        version,
-        spec: Some(spec),
-    };
-    control.update_node(request).await?;
-    Ok(())
+    retrying(|| async {
+        let request = GetNodeRequest {
+            r#ref: id.to_owned(),
+        };
+        // This read also brings the local replica up to date.
+        let node = control(services).get_node(request).await?.into_inner();
+        let subject = format!("node {}", node.hostname());
+        confirmation::check(confirmed, &plans::node_fingerprint(&node), &subject)?;
+        if !confirmed.is_empty() && !plans::tasks_on(&store.state(), &node.id).is_subset(listed) {
+            return Err(confirmation::outdated(&subject));
+        }
+        let version = node.version();
+        let mut spec = node.spec.unwrap_or_default();
+        spec.set_availability(availability);
+        spec.rolling_drain = availability == NodeAvailability::Drain;
+        let request = UpdateNodeRequest {
+            node_id: node.id,
+            version,
+            spec: Some(spec),
+        };
+        control(services).update_node(request).await.map(drop)
+    })
+    .await
 }
 
 #[cfg(test)]

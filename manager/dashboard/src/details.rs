@@ -4,15 +4,15 @@ use std::cmp::Reverse;
 
 use serde_json::{Value, json};
 use swarm_docker_http::Services;
-use swarm_manager::control::shown;
+use swarm_manager::control::Viewer;
 use swarm_manager::orchestrator::view::{created_at, has_ended};
 use swarm_proto::settings::{NetworkNames as _, Settings};
 use swarm_proto::v1::{
     Annotations, ClusterVolume, FileSpec, GetStackHistoryRequest, Network, Node, Service,
-    ServiceSpec, Task, UpdateState, object,
+    ServiceSpec, Task, UpdateState,
 };
 use swarm_proto::{size, task_state};
-use swarm_store::{AnyObject, State};
+use swarm_store::State;
 use tonic::Status;
 
 use crate::actions::control;
@@ -25,17 +25,19 @@ const ATTEMPTS_MAX: usize = 200;
 const CONTENT_MAX: usize = 64 << 10;
 
 /// Returns the details of the object `id` in a section of the live view, such as "nodes".
-pub fn of(state: &State, section: &str, id: &str) -> Result<Value, Status> {
+pub fn of(state: &State, viewer: &Viewer, section: &str, id: &str) -> Result<Value, Status> {
     let details = match section {
-        "services" => state.service(id).map(|found| service(state, found)),
+        "services" => state.service(id).map(|found| {
+            let mut shown = Service::clone(found);
+            viewer.service(&mut shown);
+            service(state, &shown)
+        }),
         "nodes" => state.node(id).map(|found| node(found)),
         "networks" => state.network(id).map(|found| network(state, found)),
-        "volumes" => state.volume(id).and_then(|found| {
-            // The API's redaction masks the passwords in a volume's options.
-            match shown(&AnyObject::ClusterVolume(found.clone())).object? {
-                object::Object::ClusterVolume(masked) => Some(volume(&masked)),
-                _ => None,
-            }
+        "volumes" => state.volume(id).map(|found| {
+            let mut shown = ClusterVolume::clone(found);
+            viewer.volume(&mut shown);
+            volume(&shown)
         }),
         "secrets" => state
             .secret(id)
@@ -129,7 +131,9 @@ fn attempt(state: &State, task: &Task) -> Value {
 }
 
 /// Returns the details of a task, which need not be in the state.
-pub fn task(state: &State, task: &Task) -> Value {
+pub fn task(state: &State, viewer: &Viewer, task: &Task) -> Value {
+    let task = &mut task.clone();
+    viewer.task(task);
     let status = task.status.clone().unwrap_or_default();
     let mut all = Settings::default();
     all.group("Task");

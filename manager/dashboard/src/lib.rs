@@ -15,6 +15,7 @@ mod live;
 mod logs;
 mod model;
 mod nodes;
+mod plans;
 mod routes;
 mod sessions;
 mod settings;

@@ -22,7 +22,7 @@ use swarm_proto::v1::{
     Node, PublishMode, Report, Route, RunState, Service, ServiceSpec, ServiceUsage, Severity, Task,
     TaskState, UpdateState,
 };
-use swarm_proto::{NodeId, task_state};
+use swarm_proto::{NodeId, confirmation, task_state};
 use swarm_store::State;
 
 use self::changes::Model;
@@ -183,7 +183,8 @@ fn service(
         "image": image(spec),
         "previousImage": service.history.last().map(|kept| image(kept.spec.as_deref())),
         "revision": service.revision.max(1),
-        "range": spec.and_then(ServiceSpec::autoscale).map(|range| format!("{}..{}", range.min, range.max)),
+        "range": range(spec),
+        "fingerprint": confirmation::of_service(service),
         "mode": match spec.and_then(|spec| spec.mode?.mode) {
             Some(Mode::Global(_)) => "global",
             Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)) => "job",
@@ -351,6 +352,12 @@ pub fn image(spec: Option<&ServiceSpec>) -> &str {
     let container = spec.and_then(ServiceSpec::container);
     let image = container.map_or("", |container| &container.image);
     image.split('@').next().unwrap_or_default()
+}
+
+/// Returns a service's range of replicas, such as "1..4", if it scales automatically.
+pub fn range(spec: Option<&ServiceSpec>) -> Option<String> {
+    let range = spec?.autoscale()?;
+    Some(format!("{}..{}", range.min, range.max))
 }
 
 /// Returns a task's display name: "web.1", or "web.HOSTNAME" in a global service.

@@ -17,18 +17,21 @@ use swarm_docker_http::response::{self, ApiResponse};
 use swarm_docker_http::{Query, Services, on_behalf_of};
 use swarm_identity::Principal;
 use swarm_identity::principal::Permission;
+use swarm_manager::control::Viewer;
+use swarm_node_client::local_for;
 use swarm_proto::v1::ExecResize;
 use swarm_proto::v1::exec_request::Message as Input;
+use swarm_store::State;
 use tonic::Status;
 
 use crate::{
-    Admission, Dashboard, actions, assets, auth, details, diagnostics, logs, traffic, usage,
+    Admission, Dashboard, actions, assets, auth, details, diagnostics, logs, plans, traffic, usage,
 };
 
 /// Header that carries the session secret. A cookie would leak it: browsers send cookies to every
 /// port of a host, including ports that services listen on.
 const SESSION: HeaderName = HeaderName::from_static("x-swarm");
-/// Maximum bytes of terminal input per request.
+/// Maximum bytes of a request's body: terminal input, or the names of a node's tasks.
 const INPUT_MAX: usize = 1 << 20;
 
 /// Content security policy: same-origin resources only. The terminal needs inline styles.
@@ -61,6 +64,10 @@ struct User {
 impl User {
     fn check(&self, permission: Permission, what: &str) -> Result<(), Status> {
         Ok(self.principal.check(permission, what)?)
+    }
+
+    fn viewer(&self, state: &Arc<State>) -> Viewer {
+        Viewer::new(Arc::clone(state), self.principal.rights.clone())
     }
 
     /// Builds a streaming response that ends with the session.
@@ -213,9 +220,13 @@ impl Dashboard {
                 let task = logs::find_task(&state, &**nodes, id).await;
                 let task =
                     task.ok_or_else(|| Status::not_found(format!("tasks/{id} not found")))?;
-                ok(&details::task(&state, &task))
+                ok(&details::task(&state, &user.viewer(&state), &task))
             }
-            ["details", section, id] => ok(&details::of(&*self.state().await?, section, id)?),
+            ["details", section, id] => {
+                let state = self.state().await?;
+                ok(&details::of(&state, &user.viewer(&state), section, id)?)
+            }
+            ["plans", section, id] => ok(&plans::of(&*self.state().await?, section, id)?),
             ["usage", section, id] => {
                 let state = self.state().await?;
                 ok(&usage::history(&state, &**nodes, section, id).await?)
@@ -265,6 +276,7 @@ impl Dashboard {
         body: Incoming,
     ) -> ApiResult {
         let services = &user.services;
+        let confirmed = query.get("confirmed");
         let size = || -> Result<ExecResize, Status> {
             Ok(ExecResize {
                 rows: query.number("rows")?.unwrap_or_default(),
@@ -278,40 +290,47 @@ impl Dashboard {
                 let replicas = replicas.ok_or_else(|| {
                     Status::invalid_argument("the number of replicas is required")
                 })?;
-                actions::scale(services, id, replicas).await?;
+                actions::scale(services, id, confirmed, query.number("from")?, replicas).await?;
             }
             ["services", id, "update"] => {
                 let state = self.state().await?;
-                let warnings = actions::update(services, &state, id, query.get("image")).await?;
+                let image = query.get("image");
+                let warnings = actions::update(services, &state, id, confirmed, image).await?;
                 if !warnings.is_empty() {
                     return ok(&json!({"warnings": warnings}));
                 }
             }
-            ["services", id, "restart"] => actions::restart(services, id).await?,
+            ["services", id, "restart"] => actions::restart(services, id, confirmed).await?,
             ["services", id, "rollback"] => {
-                actions::roll_back(services, id, query.number("to")?.unwrap_or_default()).await?;
+                let to = query.number("to")?.unwrap_or_default();
+                actions::roll_back(services, id, confirmed, to).await?;
             }
-            ["services", id, "remove"] => actions::remove(services, id).await?,
+            ["services", id, "remove"] => actions::remove(services, id, confirmed).await?,
             ["stacks", name, "undo"] => {
-                return ok(&actions::undo_stack(services, name, query.flag("dry-run")).await?);
+                return ok(&actions::undo_stack(services, name, confirmed).await?);
             }
             ["nodes", id, "availability"] => {
-                actions::set_availability(services, id, query.get("to")).await?;
+                let Some(names) = read_body(body, INPUT_MAX).await? else {
+                    return Ok(too_large());
+                };
+                let names = String::from_utf8_lossy(&names);
+                let listed = names.lines().map(str::to_owned).collect();
+                let store = self.store().await?;
+                let to = query.get("to");
+                actions::set_availability(services, &store, id, confirmed, &listed, to).await?;
             }
             ["tasks", task, "terminal", name] => {
                 let key = user.terminal(name)?;
                 let node = self.node_of(task).await?;
                 user.principal.log(&format!("terminal in task {task}"));
-                let output = self
-                    .terminals
-                    .open(&*self.config.nodes, &node, task, &key, size()?);
+                let node = local_for(&*self.config.nodes, &node, &user.principal.author).await?;
+                let output = self.terminals.open(node, task, &key, size()?);
                 return user.stream("application/octet-stream", output.await?);
             }
             ["terminals", name, "keys"] => {
                 let key = user.terminal(name)?;
                 let Some(typed) = read_body(body, INPUT_MAX).await? else {
-                    let message = format!("the request body is larger than {INPUT_MAX} bytes");
-                    return Ok(response::error(StatusCode::PAYLOAD_TOO_LARGE, &message));
+                    return Ok(too_large());
                 };
                 self.terminals.send(&key, Input::Stdin(typed)).await?;
             }
@@ -324,6 +343,11 @@ impl Dashboard {
         }
         Ok(response::empty(StatusCode::NO_CONTENT))
     }
+}
+
+fn too_large() -> ApiResponse {
+    let message = format!("the request body is larger than {INPUT_MAX} bytes");
+    response::error(StatusCode::PAYLOAD_TOO_LARGE, &message)
 }
 
 /// Reads a request body. Returns `None` if it exceeds `max` bytes.

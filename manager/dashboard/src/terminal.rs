@@ -7,13 +7,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
-use swarm_node_client::{Nodes, local};
 use swarm_proto::v1::exec_request::Message as Input;
 use swarm_proto::v1::exec_response::Message as Output;
+use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::{ExecRequest, ExecResize, ExecStart};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+use tonic::transport::Channel;
 
 /// Maximum number of input messages queued for a program that is not reading.
 const QUEUE_MAX: usize = 64;
@@ -47,8 +48,7 @@ impl Terminals {
     /// shell.
     pub async fn open(
         &self,
-        nodes: &dyn Nodes,
-        node: &str,
+        mut node: NodeLocalClient<Channel>,
         task: &str,
         name: &str,
         size: ExecResize,
@@ -77,7 +77,6 @@ impl Terminals {
         };
         let ended = |_| Status::internal("cannot start the shell: the terminal session is closed");
         keys.send(first).await.map_err(ended)?;
-        let mut node = local(nodes, node).await?;
         let output = node.exec(ReceiverStream::new(typed)).await?.into_inner();
         Ok(output.map(move |output| {
             // Keeps the terminal registered while the stream exists.

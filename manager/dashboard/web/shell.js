@@ -1,10 +1,10 @@
 // The frame around every view: navigation, search, the cluster's verdict and the login.
-import { post } from "/core/api.js";
+import { ApiError, messageOf, request } from "/core/api.js";
 import { all, allFindings, changed, onChange, status, user } from "/core/cluster.js";
 import { capitalized, counted } from "/core/format.js";
 import { html, render, useEffect, useLayoutEffect, useRef } from "/core/preact.js";
 import { route, startRouter } from "/core/router.js";
-import { overlays } from "/parts/actions.js";
+import { notify, overlays } from "/parts/actions.js";
 import { notFound, pending, prose } from "/parts/basics.js";
 import { AuditPage, EventsPage } from "/parts/events.js";
 import { tone, toneOf } from "/parts/health.js";
@@ -30,6 +30,8 @@ import { TrafficPage } from "/views/traffic.js";
 
 /** Interval for redrawing relative times. */
 const TICK_MS = 5000;
+/** Time after which a logout without a response counts as failed. */
+const LOGOUT_MS = 10000;
 
 /** @param {{id: string}[]} objects */
 const ids = (objects) => objects.map(({ id }) => id);
@@ -67,8 +69,17 @@ function toggleTheme() {
   localStorage.theme = dataset.theme = dark ? "light" : "dark";
 }
 
+/** Ends the session. After a failure, the page keeps the session's secret, which another attempt needs. */
 async function logOut() {
-  await post("logout").catch(() => {});
+  try {
+    await request("logout", { method: "POST", signal: AbortSignal.timeout(LOGOUT_MS) });
+  } catch (error) {
+    const hasEnded = error instanceof ApiError && error.status === 401;
+    if (!hasEnded) {
+      notify(`The logout failed, and your session may still be valid (${messageOf(error)}). Try again, or end all sessions with \`swarm dashboard --off\`.`, true);
+      return;
+    }
+  }
   localStorage.removeItem("session");
   location.reload();
 }

@@ -11,7 +11,6 @@ use swarm_manager::dry_run::{DryRun, healthy_agent};
 use swarm_manager::images::kept;
 use swarm_manager::orchestrator::view::{is_lost, is_wanted};
 use swarm_proto::actions::{create, update};
-use swarm_proto::data::DirectoryRule;
 use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::level::LEVEL;
 use swarm_proto::task_model::is_counted;
@@ -104,7 +103,7 @@ fn slots(state: &State) -> Slots {
         };
         let directories = task
             .written_mounts()
-            .filter(|it| DirectoryRule::All.holds(it, task.mount_facts()));
+            .filter(|it| it.is_data_directory(task.mount_facts()));
         *slot = SlotState {
             directories: directories
                 .filter_map(|it| task.volume_name_on(it, state.node(&task.node_id)?))

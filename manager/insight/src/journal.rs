@@ -13,6 +13,7 @@ mod nodes;
 mod objects;
 mod page;
 pub mod past;
+mod quoted_values;
 mod services;
 mod volumes;
 

@@ -90,7 +90,7 @@ pub trait ClusterAccess: Send + Sync + 'static {
     /// Fetches what a node's HTTPS proxy has seen of each route.
     ///
     /// # Errors
-    /// Fails if the node does not respond, or runs an earlier release.
+    /// Fails if the node does not respond.
     async fn route_traffic(&self, node_id: &str) -> Result<GetRouteTrafficResponse, Status>;
 
     /// Opens a node's access log.

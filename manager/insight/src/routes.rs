@@ -7,7 +7,6 @@ use std::time::Duration;
 use swarm_identity::host_certificate;
 use swarm_manager::certificates::{self, Host};
 use swarm_manager::orchestrator::view::is_lost;
-use swarm_proto::level::SITES;
 use swarm_proto::network::without_prefix;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::traffic::{PERIOD, PERIODS, percentile};
@@ -114,7 +113,7 @@ fn of_route<'a>(
 
 /// Returns when the certificate that the nodes get for a host name expires, if there is a usable one.
 pub(crate) fn certificate_expiry(state: &State, name: &str, host: &Host<'_>) -> Option<Duration> {
-    let pem = certificates::served_pem(state, name, host, state.allows(SITES).is_ok())?;
+    let pem = certificates::served_pem(state, name, host)?;
     Some(host_certificate::check(&pem, name).ok()?.not_after)
 }
 

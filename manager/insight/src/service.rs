@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use swarm_identity::principal_of;
 use swarm_manager::clock::Clock;
-use swarm_manager::control::stale_read_after;
+use swarm_manager::control::{Viewer, stale_read_after};
 use swarm_proto::image::ImageRef;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::insight_server::Insight;
@@ -393,6 +393,7 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         &self,
         request: Request<GetChangesRequest>,
     ) -> Result<Response<Self::GetChangesStream>, Status> {
+        let rights = principal_of(&request).rights.clone();
         let request = request.into_inner();
         let context = self.access.context().await?;
         let journal = context.journal.as_ref().ok_or_else(no_journal)?;
@@ -418,7 +419,9 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         };
         let state = context.consensus.store().state();
         let changes = past::changes(journal, &state, from, to, &kinds).await?;
-        let one = |change: ObjectChange| {
+        let viewer = Viewer::new(state, rights);
+        let one = move |mut change: ObjectChange| {
+            viewer.versions(change.after.iter_mut().chain(&mut change.before));
             Ok(GetChangesResponse {
                 changes: vec![change],
             })
@@ -427,6 +430,7 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
     }
 
     async fn get_past(&self, request: Request<GetPastRequest>) -> Result<Response<Object>, Status> {
+        let rights = principal_of(&request).rights.clone();
         let request = request.into_inner();
         let context = self.access.context().await?;
         let journal = context.journal.as_ref().ok_or_else(no_journal)?;
@@ -435,7 +439,9 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
             Status::invalid_argument("a point in time is required to look up a past object")
         })?;
         let state = context.consensus.store().state();
-        let object = past::object_at(journal, &state, request.kind(), &request.r#ref, at).await?;
+        let mut object =
+            past::object_at(journal, &state, request.kind(), &request.r#ref, at).await?;
+        Viewer::new(state, rights).versions([&mut object]);
         Ok(Response::new(object))
     }
 }

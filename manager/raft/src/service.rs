@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::group::Group;
+use crate::group::join::level_of;
 use crate::group::responses::{LocalError, member_to_proto, refused};
 use crate::messages::{AppendResponse, Candidacy};
 use crate::timing::SYNC_MAX;
@@ -262,6 +263,7 @@ impl raft_server::Raft for RaftService {
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let caller = self.manager(&request)?;
+        let level = level_of(&request);
         let request = request.into_inner();
         let addr = &request.addr;
         let port = addr.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
@@ -276,7 +278,8 @@ impl raft_server::Raft for RaftService {
                 self.group.leader_addr(),
             ));
         }
-        self.group.admit(&caller, request).await.map(Response::new)
+        let admitted = self.group.admit(&caller, level, request).await;
+        admitted.map(Response::new)
     }
 
     async fn leave(

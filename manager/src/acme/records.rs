@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use swarm_proto::actions::{create, update};
 use swarm_proto::id::random_id;
-use swarm_proto::level::SITES;
 use swarm_proto::v1::object::Object;
 use swarm_proto::v1::{AcmeAccount, Certificate, Cluster, StoreAction, rejection};
 use swarm_store::{ProposeError, State};
@@ -72,15 +71,6 @@ impl Records {
             ..Certificate::default()
         });
         edit(&mut record);
-        if state.allows(SITES).is_err() {
-            record
-                .failure
-                .iter_mut()
-                .for_each(|failure| failure.held_until = None);
-            if let Some(order) = &mut record.order {
-                (order.tokens, order.since, order.finalized) = (Vec::new(), None, false);
-            }
-        }
         drop(state);
         match old {
             Some(old) if *old == record => Ok(()),

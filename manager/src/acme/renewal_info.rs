@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use instant_acme::{CertificateIdentifier, Error};
 use swarm_proto::backoff::Backoff;
-use swarm_proto::level::SITES;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{Certificate, IssuedCertificate};
 use swarm_store::State;
@@ -58,9 +57,6 @@ impl Inquiries {
         now: Duration,
     ) -> Vec<(&'a str, Duration)> {
         self.last.retain(|host, _| ordered.contains_key(&**host));
-        if state.allows(SITES).is_err() {
-            return Vec::new();
-        }
         let config = certificates::config(state);
         let idle = ordered.keys().filter(|it| !self.running.contains(**it));
         let due = idle.filter_map(|host| {

@@ -1,9 +1,7 @@
 //! Recovers a service's routes from its rows in the nodes' tables.
 //!
-//! A task's own copy would not do: it predates the access rules that came with an update, and an
-//! older agent stores it without them. Such an agent's rows lack those host names altogether.
+//! A task's own copy would not do: it predates the access rules that came with an update.
 
-use swarm_proto::level::SITES;
 use swarm_proto::v1::{Route, Task, TrustedProxies};
 
 use super::vote::{dispute, tally};
@@ -17,7 +15,7 @@ impl Adoption {
         // A node that has rebooted, or serves no routes, knows neither.
         let informed = sources.iter().filter(|source| {
             let held = source.held;
-            source.claimed.feature_level() >= SITES
+            !source.claimed.is_too_old()
                 && (held.trusted_proxies.is_some() || !held.certificates.is_empty())
         });
         let claims = informed.map(|it| (it.name.as_str(), it.held.trusted_proxies.clone()));
@@ -43,7 +41,8 @@ impl Adoption {
             });
             claims.extend(row.map(|row| (source, Vec::from_iter(row.all_routes().cloned()))));
         }
-        let knows_options = |source: &Source<'_>| source.claimed.feature_level() >= SITES;
+        // A node that is too old may have dropped the access rules.
+        let knows_options = |source: &Source<'_>| !source.claimed.is_too_old();
         if claims.iter().any(|(source, _)| knows_options(source)) {
             claims.retain(|(source, _)| knows_options(source));
         }

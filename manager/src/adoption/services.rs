@@ -70,7 +70,9 @@ impl Adoption {
             Reverse((variants[0].nodes.len(), variants[0].items[0].1.version()))
         });
         for variants in families {
-            let chosen = variants[0].items[0].1;
+            let mut agreeing = variants[0].items.iter().map(|(_, task)| *task);
+            let with_login = agreeing.find(|task| task.logins().next().is_some());
+            let chosen = with_login.unwrap_or(variants[0].items[0].1);
             let tasks = || variants.iter().flat_map(|variant| &variant.items);
             let elsewhere = rows
                 .values()
@@ -269,8 +271,6 @@ impl Adoption {
             spec_version: newest.spec_version,
             endpoint: Some(endpoint),
             mount_grants: newest.mount_grants.clone(),
-            binds_directories: newest.binds_directories,
-            keeps_data: newest.keeps_data,
             revision: 1,
             revised_at: newest.meta.and_then(|meta| meta.created_at),
             ..Service::default()
@@ -328,6 +328,10 @@ fn claimed(task: &Task) -> (ServiceSpec, &[MountGrant]) {
     let mut spec = service_spec(task, 1);
     // A later restart policy may not have reached every node.
     spec.task.clone_from(&task.spec);
+    // A node forgets the registry logins when swarmd restarts.
+    if let Some(task) = &mut spec.task {
+        task.map_logins(|_| None);
+    }
     (spec, &task.mount_grants)
 }
 

@@ -445,7 +445,7 @@ fn a_claim_does_not_take_the_slot_of_a_lost_node_without_an_admin() {
 
 #[test]
 fn a_route_returns_with_its_access_rules_or_not_at_all() {
-    use swarm_proto::level::SITES;
+    use swarm_proto::level::PREVIOUS;
     use swarm_proto::v1::{NetworkAttachment, Route, ServiceEntry};
     let bare = Route {
         port: 80,
@@ -480,7 +480,9 @@ fn a_route_returns_with_its_access_rules_or_not_at_all() {
                     services: vec![ServiceEntry {
                         network_id: "in".to_owned(),
                         service_id: "s1".to_owned(),
-                        withheld_routes: Vec::from_iter((level == SITES).then(|| guarded.clone())),
+                        withheld_routes: Vec::from_iter(
+                            (level == PREVIOUS).then(|| guarded.clone()),
+                        ),
                         ..ServiceEntry::default()
                     }],
                 });
@@ -489,10 +491,10 @@ fn a_route_returns_with_its_access_rules_or_not_at_all() {
         let spec = made.state.service("s1").unwrap().spec.clone().unwrap();
         (spec.routes().to_vec(), lines(&made.lost).join("\n"))
     };
-    let (routes, lost) = recover([SITES, SITES - 1, SITES - 1]);
+    let (routes, lost) = recover([PREVIOUS, PREVIOUS - 1, PREVIOUS - 1]);
     assert_eq!(routes, std::slice::from_ref(&guarded));
     assert!(lost.contains("secret users"), "{lost}");
-    let (routes, lost) = recover([SITES - 1; 3]);
+    let (routes, lost) = recover([PREVIOUS - 1; 3]);
     assert!(
         routes.is_empty() && lost.contains("route a.example"),
         "{lost}"
@@ -508,7 +510,7 @@ fn trusted_proxies_return_even_if_most_nodes_have_rebooted() {
     let made = adopted(three(|all| {
         for held in all.iter_mut() {
             let known = claimed(held).description.get_or_insert_default();
-            known.feature_level = swarm_proto::level::SITES;
+            known.feature_level = swarm_proto::level::PREVIOUS;
         }
         all[0].trusted_proxies = Some(proxies.clone());
     }));

@@ -298,7 +298,7 @@ impl Adoption {
         }
         let meta = self.state.cluster().and_then(|cluster| cluster.meta);
         // A task may stop before the leader has seen its directory.
-        let tasks = self.state.tasks().map(|it| (&**it, it.directory_rule()));
+        let tasks = self.state.tasks().map(|it| &**it);
         for used in directories::unrecorded(&self.state, tasks) {
             add_directory(&mut records, used);
         }

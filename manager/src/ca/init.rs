@@ -45,7 +45,7 @@ pub struct InitParams {
     /// Whether this cluster replaces one that lost all managers, and so waits for the surviving
     /// nodes to submit their copies of the state.
     pub gathering: bool,
-    /// Whether all overlays are encrypted; `None` leaves it to the addresses of the nodes that join.
+    /// Whether all overlays are encrypted; `None` means that they are.
     pub encrypt_overlays: Option<bool>,
 }
 
@@ -98,6 +98,7 @@ pub fn initial_transaction(params: &InitParams, now: Duration) -> Result<Bootstr
             actions: actions.into_iter().map(StoreAction::from).collect(),
             proposed_at: Some(timestamp(now)),
             proposer: params.node_id.to_string(),
+            level: swarm_proto::level::LEVEL,
             ..Transaction::default()
         },
         material: KeyMaterial {
@@ -131,6 +132,9 @@ fn stored_root(root: &RootCa, tokens: JoinTokens) -> swarm_proto::v1::RootCa {
 
 fn cluster(params: &InitParams, root: &RootCa, tokens: &JoinTokens) -> Cluster {
     let span = |given: Option<Duration>| given.and_then(|span| span.try_into().ok());
+    // A recovery takes the setting from the surviving nodes.
+    let default = (!params.gathering).then_some(true);
+    let encrypt_overlays = params.encrypt_overlays.or(default);
     Cluster {
         id: params.cluster_id.to_string(),
         spec: Some(ClusterSpec {
@@ -141,7 +145,7 @@ fn cluster(params: &InitParams, root: &RootCa, tokens: &JoinTokens) -> Cluster {
             node_cert_expiry: span(params.node_cert_expiry),
             heartbeat_period: span(params.heartbeat_period),
             autolock: params.unlock_key.is_some(),
-            encrypt_overlays: params.encrypt_overlays,
+            encrypt_overlays,
             ..ClusterSpec::default()
         }),
         root_ca: Some(stored_root(root, tokens.clone())),
@@ -150,11 +154,10 @@ fn cluster(params: &InitParams, root: &RootCa, tokens: &JoinTokens) -> Cluster {
         data_path_port: params.data_path_port,
         next_raft_id: 1,
         gathering: params.gathering,
-        encryption: (params.encrypt_overlays == Some(true)).then_some(OverlayEncryption {
+        encryption: (encrypt_overlays == Some(true)).then_some(OverlayEncryption {
             stage: EncryptionStage::On.into(),
             step: 0,
         }),
-        encrypt_when_exposed: params.encrypt_overlays.is_none() && !params.gathering,
         unlock_key: params
             .unlock_key
             .as_ref()

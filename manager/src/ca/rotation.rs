@@ -8,7 +8,6 @@ use std::time::SystemTime;
 
 use swarm_identity::{RootCa, RootDigest};
 use swarm_proto::actions::update;
-use swarm_proto::level;
 use swarm_proto::v1::{self, Cluster, FormerRoot, NextRoot, RotateRootRequest};
 use swarm_store::State;
 use tonic::Status;
@@ -31,12 +30,7 @@ pub(crate) fn begin(
     given: &RotateRootRequest,
     now: SystemTime,
 ) -> Result<Cluster, Status> {
-    if let Some(old) = state.node_older_than(level::OPERATIONS) {
-        return Err(Status::failed_precondition(format!(
-            "node {} is too old for a root CA rotation: upgrade its swarmd first",
-            old.hostname
-        )));
-    }
+    state.check_no_node_is_too_old()?;
     let next = match (given.cert_pem.len(), given.key_pem.len()) {
         (0, 0) => RootCa::successor(now),
         (1..=PEM_MAX, 1..=PEM_MAX) => from_pem(&given.cert_pem, &given.key_pem),

@@ -8,7 +8,6 @@ use swarm_identity::host_certificate::{self, Leaf};
 use swarm_pem::normalized;
 use swarm_proto::actions::{create, remove, update};
 use swarm_proto::id::random_id;
-use swarm_proto::level::SITES;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{Certificate, IssuedCertificate, ObjectKind, StoreAction};
 use swarm_store::State;
@@ -21,7 +20,7 @@ const PEM_BEGIN: &str = "-----BEGIN ";
 
 /// Returns the writes that are due, and the later times at which others may be.
 pub(crate) fn plan(state: &State, now: Duration) -> (Vec<StoreAction>, Vec<Duration>) {
-    let (hosts, is_kept) = (hosts(state), state.allows(SITES).is_ok());
+    let hosts = hosts(state);
     let recorded = state.certificates().map(|it| &*it.host);
     let names: BTreeSet<&str> = hosts.keys().copied().chain(recorded).collect();
     let (mut actions, mut later) = (Vec::new(), Vec::new());
@@ -32,7 +31,7 @@ pub(crate) fn plan(state: &State, now: Duration) -> (Vec<StoreAction>, Vec<Durat
     for name in names {
         let (old, host) = (state.certificate_of(name), hosts.get(name));
         let mut new = old.map(|it| Certificate::clone(it)).unwrap_or_default();
-        let secret = host.and_then(|host| host.secret).filter(|_| is_kept);
+        let secret = host.and_then(|host| host.secret);
         if let Some(pem) = secret.and_then(|secret| secret_data(state, secret))
             && !new.supplied.iter().any(|copy| is_copy(copy, pem))
             && let Ok(leaf) = host_certificate::check(pem, name)

@@ -1,4 +1,4 @@
-//! The agents' `Tasks` API: usage reports, queries for removed tasks, and secret and config data.
+//! The agents' `Tasks` API: reports of usage and access, queries for removed tasks, and secret and config data.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::tasks_server::Tasks;
 use swarm_proto::v1::{
     AwaitSuccessorRequest, AwaitSuccessorResponse, ForgottenRequest, ForgottenResponse,
-    GetTaskFileRequest, GetTaskFileResponse, ObjectKind, ReportUsageResponse, Task, TaskState,
-    UsageReport,
+    GetTaskFileRequest, GetTaskFileResponse, ObjectKind, ReportAccessRequest, ReportAccessResponse,
+    ReportUsageResponse, Task, TaskState, UsageReport,
 };
 use swarm_store::{State, files_of};
 use tonic::{Request, Response, Status};
@@ -91,6 +91,15 @@ impl Tasks for Control {
         })
         .await
         .map(Response::new)
+    }
+
+    async fn report_access(
+        &self,
+        request: Request<ReportAccessRequest>,
+    ) -> Result<Response<ReportAccessResponse>, Status> {
+        let node_id = node_of(&request)?;
+        self.record_access(&node_id, request.into_inner()).await?;
+        Ok(Response::new(ReportAccessResponse {}))
     }
 
     async fn await_successor(

@@ -6,7 +6,7 @@
 use swarm_identity::Caller;
 use swarm_proto::actions::{create, remove};
 use swarm_proto::id::is_id;
-use swarm_proto::level;
+use swarm_proto::level::UpgradeNeeded;
 use swarm_proto::names::is_attachment;
 use swarm_proto::v1::attachments_server::Attachments;
 use swarm_proto::v1::{
@@ -43,12 +43,8 @@ impl Control {
                 network.name()
             )));
         }
-        let described = state.node(&node).and_then(|node| node.description.as_ref());
-        if described.map_or(0, |known| known.feature_level) < level::to_join(&network) {
-            return Err(Status::failed_precondition(format!(
-                "this node is too old for network {}: upgrade its swarmd",
-                network.name()
-            )));
+        if let Some(old) = state.node(&node).filter(|node| node.is_too_old()) {
+            return Err(UpgradeNeeded::Node(old.hostname().to_owned()).into());
         }
         if let Some(known) = state.task(&request.id) {
             let task = Task::clone(known);

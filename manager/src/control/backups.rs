@@ -1,17 +1,18 @@
 //! Requests about backups: their schedule, its credentials, and the records of the last ones.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use swarm_backup::destination::Destination;
+use swarm_backup::destination::{Destination, check_writable};
 use swarm_backup::ownership::Marks;
+use swarm_backup::selection::check_default_covers;
 use swarm_proto::actions::update;
 use swarm_proto::defaults::REHEARSAL;
-use swarm_proto::level::{BACKUPS, RESTORES};
 use swarm_proto::metadata::with_warnings;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{
     BackupRecord, BackupSchedule, Cluster, ClusterVolume, PersonRole, RecordBackupRequest,
-    S3Credentials, ScheduleBackupsRequest, Shrinkage, StoreAction, object,
+    S3Credentials, ScheduleBackupsRequest, Shrinkage, StoreAction, VolumeBackupSchedule, object,
 };
 use swarm_s3::{Address, Bucket, SCHEME};
 use swarm_seal::backup::{BackupError, BackupKey};
@@ -20,7 +21,7 @@ use tonic::{Response, Status};
 
 use super::{Control, cluster, error, found, validate};
 
-/// The least time between two recorded backups of one object. Each record is a write.
+/// The least time between two recorded backups of the state. Each record is a write.
 const RECORD_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of characters that a record keeps of each text.
 const TEXT_MAX: usize = 1024;
@@ -55,6 +56,15 @@ impl Control {
                 return Err(Status::failed_precondition(REHEARSAL));
             }
             let former = cluster.backup_schedule.as_ref();
+            match (&schedule.volumes, request.without_volumes) {
+                (None, false) => cover_volumes(schedule, former, &state)?,
+                (Some(_), true) => {
+                    return Err(Status::invalid_argument(
+                        "set either `volumes` or `without_volumes`, not both",
+                    ));
+                }
+                (Some(_), false) | (None, true) => {}
+            }
             let former_key = former.and_then(|it| BackupKey::from_bytes(&it.key));
             let derived = tokio::task::spawn_blocking(move || {
                 let is_same = former_key.map(|it| it.is_from(&request.passphrase));
@@ -71,15 +81,9 @@ impl Control {
             let is_changed = is_same == Some(false);
             warnings.extend(is_changed.then(|| PASSPHRASE_CHANGED.to_owned()));
             (schedule.passphrase_since, schedule.passphrase_changed) = match former {
-                _ if state.allows(RESTORES).is_err() => (None, false),
                 Some(former) if !is_changed => (former.passphrase_since, former.passphrase_changed),
                 _ => (Some(timestamp((self.clock)())), is_changed),
             };
-            if schedule.keep_daily.max(schedule.keep_weekly) > 0 {
-                state
-                    .allows(RESTORES)
-                    .map_err(Status::failed_precondition)?;
-            }
             let address = complete(schedule, &state)?;
             warnings.extend(probe(schedule, address, cluster).await?);
         }
@@ -111,7 +115,7 @@ impl Control {
     /// Records a backup, unless a later or an almost equally recent one is recorded.
     ///
     /// # Errors
-    /// Fails if the volume is unknown, if a manager is too old, or if the write does.
+    /// Fails if the volume is unknown, or if the write does.
     pub async fn note_backup(&self, request: &RecordBackupRequest) -> Result<(), Status> {
         // A record is no change by a user, so it has no author.
         let control = Self {
@@ -126,16 +130,39 @@ impl Control {
     }
 }
 
+/// Extends a schedule that says nothing about volumes to all that are not excluded.
+fn cover_volumes(
+    schedule: &mut BackupSchedule,
+    former: Option<&BackupSchedule>,
+    state: &State,
+) -> Result<(), Status> {
+    // Generating a key takes more memory than swarmd may use.
+    let key = schedule.image_key.take().ok_or_else(|| {
+        Status::invalid_argument(
+            "the schedule has no key for the backups of volumes: set `volumes`, or set `without_volumes` to back up no volume",
+        )
+    })?;
+    if let Some(former) = former.and_then(|it| it.volumes.as_ref()) {
+        let volumes = Vec::from_iter(state.volumes_after("").map(|it| &**it));
+        let services = Vec::from_iter(state.services().map(|it| &**it));
+        let node = |id: &str| state.node(id).map(|it| &**it);
+        check_default_covers(&former.names, volumes, services, node)
+            .map_err(|dropped| Status::failed_precondition(dropped.to_string()))?;
+    }
+    schedule.volumes = Some(VolumeBackupSchedule {
+        names: Vec::new(),
+        recipient: key.recipient,
+        key_file: key.key_file,
+    });
+    Ok(())
+}
+
 /// Brings a valid schedule into the form in which it is stored. Returns its address if it has one.
 fn complete(schedule: &mut BackupSchedule, state: &State) -> Result<Option<Address>, Status> {
     if !schedule.dir.starts_with(SCHEME) {
         schedule.credentials = None;
-        schedule
-            .image_key
-            .take_if(|_| state.allows(BACKUPS).is_err());
         return Ok(None);
     }
-    state.allows(BACKUPS).map_err(Status::failed_precondition)?;
     let mut address: Address = schedule.dir.parse().map_err(Status::invalid_argument)?;
     // A client may send back the schedule that it has read. The credentials go to no other server.
     if schedule.credentials.is_none()
@@ -153,7 +180,7 @@ fn complete(schedule: &mut BackupSchedule, state: &State) -> Result<Option<Addre
     Ok(Some(address))
 }
 
-/// Tests the bucket of a schedule, if it has one. Returns warnings about its location.
+/// Tests the bucket of a schedule, or its directory on this manager. Returns warnings about its location.
 async fn probe(
     schedule: &BackupSchedule,
     address: Option<Address>,
@@ -167,9 +194,14 @@ async fn probe(
                 let warnings = bucket.check().await?;
                 (Destination::S3(bucket), warnings)
             }
-            None => (Destination::Directory((&schedule.dir).into()), Vec::new()),
+            None => {
+                let dir = PathBuf::from(&schedule.dir);
+                let tested =
+                    tokio::task::spawn_blocking(move || check_writable(&dir).map(|()| dir));
+                (Destination::Directory(tested.await??), Vec::new())
+            }
         };
-        let entries = destination.list("", false).await.unwrap_or_default();
+        let entries = destination.list("", false).await?;
         if Marks::of(&entries).is_foreign(cluster) {
             warnings.push(format!("{} {OF_ANOTHER}", schedule.dir));
         }
@@ -217,7 +249,6 @@ fn recording(
     request: &RecordBackupRequest,
     now: Duration,
 ) -> Result<Option<StoreAction>, Status> {
-    state.allows(BACKUPS).map_err(Status::failed_precondition)?;
     let given = request.backup.clone().unwrap_or_default();
     let time = given.time.as_ref().map(since_epoch);
     let time = time.ok_or_else(|| Status::invalid_argument("the backup has no time"))?;
@@ -235,14 +266,17 @@ fn recording(
             time: Some(timestamp(time)),
             location: line(&given.location),
             warning: line(&given.warning),
-            size_bytes: given.size_bytes.filter(|_| state.allows(RESTORES).is_ok()),
+            size_bytes: given.size_bytes,
             shrinkage: None,
         });
         new.shrinkage = shrinkage(&old, new);
         let schedule = state.cluster().and_then(|it| it.backup_schedule.as_ref());
         let since = schedule.and_then(|it| it.passphrase_since.as_ref().map(since_epoch));
         old.time.as_ref().map(since_epoch).is_none_or(|at| {
-            let is_news = new.shrinkage != old.shrinkage
+            // A restore names a volume's recorded backup as its last one.
+            let is_other_file = !request.volume_id.is_empty() && new.location != old.location;
+            let is_news = is_other_file
+                || new.shrinkage != old.shrinkage
                 || since.is_some_and(|since| at < since)
                 || new.size_bytes.map(|it| it / 2) > old.size_bytes;
             at + RECORD_INTERVAL <= time || now + RECORD_INTERVAL < at || (is_news && at <= time)
@@ -259,6 +293,7 @@ fn recording(
 
 #[cfg(test)]
 mod tests {
+    use swarm_proto::v1::ImageBackupKey;
     use swarm_store::Consensus as _;
 
     use super::super::testing::Fixture;
@@ -358,5 +393,37 @@ mod tests {
         for other in ["s3://b/x?endpoint=https://b.test", "s3://c/x", "s3://"] {
             assert!(complete(&mut schedule(other), &state).is_err(), "{other}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_schedule_covers_the_volumes_unless_the_request_excludes_them() {
+        let fixture = Fixture::new();
+        let set = async |image_key, without_volumes| {
+            let request = ScheduleBackupsRequest {
+                schedule: Some(BackupSchedule {
+                    dir: std::env::temp_dir()
+                        .join("nonexistent/backups")
+                        .display()
+                        .to_string(),
+                    every: Duration::from_secs(60).try_into().ok(),
+                    keep: 1,
+                    image_key,
+                    ..BackupSchedule::default()
+                }),
+                passphrase: "sesame".to_owned(),
+                without_volumes,
+            };
+            let response = fixture.control.schedule_backups(request).await;
+            response.map(|it| it.into_inner().backup_schedule.unwrap().volumes)
+        };
+        let key = ImageBackupKey {
+            recipient: "age1".to_owned(),
+            key_file: b"key".to_vec().into(),
+        };
+        let covered = set(Some(key), false).await.unwrap().unwrap();
+        assert_eq!((covered.names.len(), &*covered.recipient), (0, "age1"));
+        let refusal = set(None, false).await.unwrap_err();
+        assert!(refusal.message().contains("`without_volumes`"), "{refusal}");
+        assert_eq!(set(None, true).await.unwrap(), None);
     }
 }

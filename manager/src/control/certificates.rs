@@ -6,7 +6,6 @@ use std::time::Duration;
 use swarm_identity::host_certificate;
 use swarm_proto::actions::{create, update};
 use swarm_proto::id::random_id;
-use swarm_proto::level::SITES;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
@@ -59,7 +58,6 @@ impl Control {
         let mut attempt = 1;
         let mut state = loop {
             let state = self.state().await?;
-            state.allows(SITES).map_err(Status::failed_precondition)?;
             let old = state.certificate_of(&name).map(|it| Certificate::clone(it));
             let write = if old.is_some() { update } else { create };
             let mut record = old.unwrap_or_else(|| Certificate {
@@ -210,7 +208,6 @@ fn outcome(
 struct List<'a> {
     state: &'a State,
     now: Duration,
-    is_kept: bool,
     schedule: BTreeMap<&'a str, Duration>,
 }
 
@@ -219,14 +216,13 @@ impl<'a> List<'a> {
         Self {
             state,
             now,
-            is_kept: state.allows(SITES).is_ok(),
             schedule: certificates::schedule(state),
         }
     }
 
     fn row(&self, name: &str, host: &Host<'_>) -> RouteCertificate {
         let (state, now) = (self.state, self.now);
-        let pem = certificates::served_pem(state, name, host, self.is_kept);
+        let pem = certificates::served_pem(state, name, host);
         let leaf = pem.and_then(|pem| host_certificate::read(&pem).ok());
         let at_proxy = host.secret.is_none() && certificates::is_at_proxy(state);
         let failure = state
@@ -295,7 +291,7 @@ fn review(state: &State, actions: &[StoreAction], now: Duration) -> Result<Vec<S
         .routes()
         .filter(|(service, _)| !specs.contains_key(&*service.id));
     let after: BTreeSet<_> = kept.map(|(_, it)| it).chain(written).map(source).collect();
-    let (routed, is_kept) = (hosts(state), state.allows(SITES).is_ok());
+    let routed = hosts(state);
     let mut warnings = BTreeSet::new();
     for (host, secret) in after {
         let is_new = !before.contains(&(host, secret));
@@ -312,7 +308,7 @@ fn review(state: &State, actions: &[StoreAction], now: Duration) -> Result<Vec<S
         }
         let current = routed
             .get(host)
-            .and_then(|it| certificates::served_pem(state, host, it, is_kept));
+            .and_then(|it| certificates::served_pem(state, host, it));
         if current.is_some_and(|pem| certificates::loses_issuer(&pem, &leaf, now)) {
             return Err(Status::invalid_argument(format!(
                 "secret {secret} lacks a valid certificate of its issuer, {}, so it cannot replace the working certificate of {host}: store the full chain (fullchain.pem); if the issuer is a private root, include that",

@@ -5,7 +5,6 @@ use std::time::UNIX_EPOCH;
 
 use swarm_identity::{JoinToken, RootDigest, UnlockKey};
 use swarm_proto::actions::update;
-use swarm_proto::level;
 use swarm_proto::v1::{
     self, Cluster, GetUnlockKeyRequest, JoinTokens, NodeRole, RotateJoinTokenRequest,
     RotateRootRequest, UpdateClusterRequest,
@@ -59,24 +58,22 @@ impl Control {
         if let Some(acme) = &mut spec.acme {
             certificates::keep_external_account(acme, &certificates::config(&state))
                 .map_err(Status::invalid_argument)?;
-            if acme.external_account.is_some() {
-                state
-                    .allows(level::SITES)
-                    .map_err(Status::failed_precondition)?;
-            }
         }
         spec.acme = spec.acme.or_else(|| old.spec.as_ref()?.acme.clone());
         let proxies = spec.trusted_proxies.take();
         spec.trusted_proxies = super::routes::next_proxies(&state, proxies)?;
         spec.encrypt_overlays = spec.encrypt_overlays.or(old.encrypt_overlays());
-        if spec.encrypt_overlays == Some(true)
-            && old.encrypt_overlays() != Some(true)
-            && let Some(node) = state.node_older_than(level::REGIONS)
-        {
-            return Err(Status::failed_precondition(format!(
-                "node {} is too old to encrypt all overlays: upgrade its swarmd first",
-                node.hostname
-            )));
+        if spec.encrypt_overlays == Some(true) && old.encrypt_overlays() != Some(true) {
+            state.check_no_node_is_too_old()?;
+        }
+        if let Some(on) = spec.encrypt_overlays {
+            let obstacles = encryption::obstacles(&state, on);
+            if !obstacles.is_empty() {
+                return Err(Status::failed_precondition(format!(
+                    "cannot switch the encryption of the overlays: {}",
+                    obstacles.join("; ")
+                )));
+            }
         }
         let new = Cluster {
             unlock_key: match (spec.autolock, old.unlock_key.as_str()) {
@@ -235,7 +232,7 @@ mod tests {
     async fn an_older_node_prevents_the_encryption_of_all_overlays() {
         let fixture = Fixture::new();
         let mut old = swarm_store::testing::node("old", "10.0.0.1");
-        old.description.get_or_insert_default().feature_level = level::REGIONS - 1;
+        old.description.get_or_insert_default().feature_level = swarm_proto::level::PREVIOUS - 1;
         fixture.write([swarm_store::testing::create(old)]);
         let request = UpdateClusterRequest {
             version: fixture.control.get_cluster().await.unwrap().version(),
@@ -245,7 +242,7 @@ mod tests {
             }),
         };
         let refused = fixture.control.update_cluster(request).await.unwrap_err();
-        assert!(refused.message().contains("node old is too old"));
+        assert!(refused.message().contains("node old runs an older release"));
     }
 
     #[tokio::test]

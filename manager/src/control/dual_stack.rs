@@ -6,19 +6,12 @@
 
 use std::net::Ipv4Addr;
 
-use swarm_proto::level::DUAL_STACK;
 use swarm_proto::ports::IPV6_LABEL;
 use swarm_proto::v1::{PortConfig, Service, ServiceSpec};
-use swarm_store::{State, is_older_than};
 
 /// Sets `dual_stack` on the ports of `spec`, which a client has sent to create a service or to
 /// update `old`.
-pub(super) fn assign(state: &State, old: Option<&Service>, spec: &mut ServiceSpec) {
-    let mut descriptions = state.nodes().filter_map(|node| node.description.as_ref());
-    let support = Support {
-        managers: state.allows(DUAL_STACK).is_ok(),
-        agents: !descriptions.any(|known| is_older_than(known, DUAL_STACK)),
-    };
+pub(super) fn assign(old: Option<&Service>, spec: &mut ServiceSpec) {
     let labels = spec.annotations.as_ref().map(|named| &named.labels);
     let label = labels.and_then(|labels| labels.get(IPV6_LABEL)?.parse().ok());
     // The endpoint has the allocated port numbers, and its spec has the requested ones.
@@ -37,23 +30,11 @@ pub(super) fn assign(state: &State, old: Option<&Service>, spec: &mut ServiceSpe
         .iter_mut()
         .flat_map(|endpoint| &mut endpoint.ports)
     {
-        assign_port(port, &published, label, support);
+        assign_port(port, &published, label);
     }
 }
 
-/// Whether all managers, and all agents, have feature level [`DUAL_STACK`].
-#[derive(Clone, Copy)]
-struct Support {
-    managers: bool,
-    agents: bool,
-}
-
-fn assign_port(
-    port: &mut PortConfig,
-    published: &[&PortConfig],
-    label: Option<bool>,
-    support: Support,
-) {
+fn assign_port(port: &mut PortConfig, published: &[&PortConfig], label: Option<bool>) {
     let at = |address: &str| {
         let mut found = published
             .iter()
@@ -61,14 +42,12 @@ fn assign_port(
         found.next().map(|old| old.dual_stack)
     };
     let (on_all_addresses, is_published) = (at(""), at(&port.address).is_some());
-    port.dual_stack =
-        port.address.is_empty() && support.managers && label.or(on_all_addresses).unwrap_or(true);
-    // Stack files with 0.0.0.0 were stored without an address below this level, and older agents
-    // cannot route a port that has it. Both forms are IPv4-only, so keep or use the older one.
+    port.dual_stack = port.address.is_empty() && label.or(on_all_addresses).unwrap_or(true);
+    // A port that is stored without an address and without `dual_stack` is IPv4-only already.
     if port.host_ip() == Some(Ipv4Addr::UNSPECIFIED.into())
         && !is_published
         && label != Some(true)
-        && (on_all_addresses == Some(false) || !support.agents)
+        && on_all_addresses == Some(false)
     {
         port.address.clear();
     }

@@ -10,8 +10,7 @@ use swarm_proto::v1::{
 use swarm_store::{State, files_of};
 use tonic::{Response, Status};
 
-use super::revisions::SINCE;
-use super::service::{keep_credentials, service_id, shown};
+use super::service::{keep_credentials, service_id};
 use super::{Control, bounded, error, expecting, found, privileges, redact, written};
 use crate::orchestrator::rollback::{self, Obstacle};
 use crate::orchestrator::view::is_live;
@@ -27,7 +26,6 @@ impl Control {
         if request.version != 0 && old.version() != request.version {
             return Err(error::out_of_sequence());
         }
-        state.allows(SINCE).map_err(Status::failed_precondition)?;
         if request.to == 0 {
             check_not_rolled_back(&old)?;
         }
@@ -59,7 +57,7 @@ impl Control {
         }
         let state = self.write(vec![update(new)]).await?;
         let service = written(state.service(&id), "service", &id)?;
-        Ok(with_warnings(shown(service), &warnings))
+        Ok(with_warnings(self.shown(service), &warnings))
     }
 
     pub(super) async fn get_service_history(
@@ -86,6 +84,7 @@ impl Control {
                 redact::service_spec(spec);
             }
         }
+        self.viewer().revisions(&id, &mut revisions);
         bounded(ServiceHistory {
             revisions,
             credentials_of,

@@ -3,18 +3,19 @@
 
 use std::collections::HashMap;
 
+use swarm_proto::host::HOST_NETWORK;
 use swarm_proto::mount::absolute;
 use swarm_proto::network::SLOT_ADDRESSES;
 use swarm_proto::v1::placement_preference::Preference;
-use swarm_proto::v1::{FailureAction, Mount, MountType, NetworkSpec, Placement, ServiceSpec};
+use swarm_proto::v1::{
+    FailureAction, Mount, MountType, NetworkSpec, Placement, PortConfig, ServiceSpec,
+};
 use swarm_proto::validate::text::quoted;
+use swarm_proto::validate::{InField as _, Invalid, network_option};
 
 use super::validate::is_known_option;
 use crate::scheduler::Spread;
 use crate::scheduler::constraint::Constraint;
-
-/// The network name that selects host networking.
-pub(super) const HOST_NETWORK: &str = "host";
 
 /// Removes the options that nodes must not see from a spec that a client has sent. Returns the
 /// warnings for all options without effect, whether removed or stored.
@@ -27,13 +28,12 @@ pub(super) fn strip(spec: &mut ServiceSpec) -> Vec<String> {
         .networks
         .iter()
         .any(|network| network.target == HOST_NETWORK)
-        || task
-            .host
-            .iter()
-            .any(|host| host.network_mode == HOST_NETWORK);
+        || task.network_mode() == HOST_NETWORK;
+    // A port's address restricts who can connect, so such a port stays, and is rejected later.
     if uses_host
         && let Some(endpoint) = &mut spec.endpoint
         && !endpoint.ports.is_empty()
+        && !endpoint.ports.iter().any(PortConfig::is_on_one_address)
     {
         endpoint.ports.clear();
         warnings.push(
@@ -124,6 +124,15 @@ pub(super) fn of_network(spec: &NetworkSpec) -> Vec<String> {
         .collect()
 }
 
+/// Rejects the driver options without effect that are meant to restrict traffic. Only for a spec
+/// that a client has sent: a stored network may have them.
+pub(super) fn check_network(spec: &NetworkSpec) -> Result<(), Invalid> {
+    spec.driver_opts
+        .iter()
+        .try_for_each(|(name, value)| network_option::of_cluster_network(name, value))
+        .in_field("driver_opts")
+}
+
 fn of_driver_option(option: &str, network: &str) -> String {
     format!(
         "driver option {} of network {network} has no effect",
@@ -133,7 +142,7 @@ fn of_driver_option(option: &str, network: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::{EndpointSpec, NetworkAttachmentConfig, PortConfig, UpdateConfig};
+    use swarm_proto::v1::{EndpointSpec, NetworkAttachmentConfig, UpdateConfig};
 
     use super::super::testing::service_spec;
     use super::super::validate;

@@ -6,7 +6,6 @@ use swarm_identity::{Principal, principal_of};
 use swarm_proto::actions::{create, remove, update};
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
-use swarm_proto::level::{DEPLOYMENTS, IMAGES};
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::cluster_images_server::{ClusterImages, ClusterImagesServer};
 use swarm_proto::v1::{
@@ -32,11 +31,10 @@ impl Control {
     /// Checks that `image` could be recorded, before its content is sent. Returns the current state.
     ///
     /// # Errors
-    /// Fails without a quorum, if a manager is too old, or if a limit is exceeded.
+    /// Fails without a quorum or if a limit is exceeded.
     pub async fn admit_image(&self, image: &ClusterImage) -> Result<Arc<State>, Status> {
         text::labels("label", &image.labels).map_err(error::invalid)?;
         let state = self.state().await?;
-        state.allows(IMAGES).map_err(Status::failed_precondition)?;
         if state.images().count() >= IMAGES_MAX {
             return Err(Status::resource_exhausted(format!(
                 "a cluster can store at most {IMAGES_MAX} images: remove some with `swarm image rm`"
@@ -114,9 +112,6 @@ impl Control {
                 push_index: state.index(),
                 ..image.clone()
             };
-            if state.feature_level() < DEPLOYMENTS {
-                new.pusher.clear();
-            }
             reconciler::add_copy(state, &mut new, node_id);
             let (id, new) = (new.id.clone(), object::Object::ClusterImage(new));
             let action = if old.is_some() {

@@ -3,25 +3,26 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::join_all;
 use ipnet::IpNet;
 use swarm_proto::actions::{create, remove, update};
 use swarm_proto::id::random_id;
-use swarm_proto::level;
 use swarm_proto::names::task_name;
 use swarm_proto::network::{Driver, option, without_prefix};
 use swarm_proto::v1::{
     CreateNetworkRequest, GetNetworkRequest, IpamPool, ListNetworksRequest, ListNetworksResponse,
     Network, NetworkDetail, NetworkPeer, NetworkService, NetworkSpec, NetworkTask, Node,
     ObjectKind, RemoveNetworkRequest, RemoveNetworkResponse, Service, SubnetState, Task,
-    UpdateNetworkRequest,
+    Transaction, UpdateNetworkRequest,
 };
 use swarm_store::State;
 use tonic::Status;
 
 use super::filter::{NameMatch, any_of, check, passes};
 use super::page::Page;
-use super::{Control, bounded, error, found, validate, written};
+use super::{Control, bounded, error, found, ignored, validate, written};
 
 impl Control {
     pub(super) async fn get_network(
@@ -77,7 +78,12 @@ impl Control {
         let page = Page::of(request.page_size, &request.page_token)?;
         let state = self.state().await?;
         let found = state.networks_after(page.after());
-        let found = found.filter(|network| listed(network, &request));
+        // A network's users may be hidden from the caller.
+        let whole = self.consensus.store().state();
+        let found = found.filter(|network| {
+            listed(network, &request)
+                && (!request.unused || is_removable(&whole, &network.id, (self.clock)()))
+        });
         let (mut networks, next_page_token) = page
             .take(found.map(|network| Network::clone(network)), |network| {
                 &network.id
@@ -104,6 +110,7 @@ impl Control {
         let spec = request
             .spec
             .ok_or_else(|| Status::invalid_argument("the network's spec is missing"))?;
+        ignored::check_network(&spec).map_err(error::invalid)?;
         let new = creation(&self.consensus.store().state(), spec)?;
         let id = new.id.clone();
         let state = self.write(vec![create(new)]).await?;
@@ -116,14 +123,37 @@ impl Control {
     ) -> Result<Network, Status> {
         let state = self.state().await?;
         let id = network_id(&state, &request.r#ref)?;
-        check_node_levels(&state)?;
+        state.check_no_node_is_too_old()?;
+        let rotates_keys = request.rotate_keys;
         let new = changed(
             found(state.network(&id), "network", &id)?,
             request,
             state.index(),
         )?;
+        if rotates_keys {
+            self.check_nodes_reachable(&state).await?;
+        }
         let state = self.write(vec![update(new)]).await?;
         written(state.network(&id), "network", &id)
+    }
+
+    /// Fails unless every node responds. One that does not would miss its peers' new WireGuard keys,
+    /// and so lose those peers. The stored state of a node changes only after a grace period.
+    async fn check_nodes_reachable(&self, state: &State) -> Result<(), Status> {
+        let probes = state.nodes().map(|node| async move {
+            let responds = (self.probe)(node.id.as_str().into()).await;
+            (!responds).then(|| node.hostname())
+        });
+        let mut unreachable: Vec<&str> = join_all(probes).await.into_iter().flatten().collect();
+        if unreachable.is_empty() {
+            return Ok(());
+        }
+        unreachable.sort_unstable();
+        Err(Status::failed_precondition(format!(
+            "cannot rotate the keys: no response from {}, and a node that misses the new keys loses its \
+             peers: try again once all nodes are connected, or remove those that are gone with `swarm node rm`",
+            unreachable.join(", ")
+        )))
     }
 
     pub(super) async fn remove_network(
@@ -138,6 +168,16 @@ impl Control {
             .await?;
         Ok(RemoveNetworkResponse { id })
     }
+}
+
+/// Whether a request to remove the network would succeed.
+fn is_removable(state: &State, id: &str, now: Duration) -> bool {
+    let removal = Transaction {
+        actions: vec![remove(ObjectKind::Network, id, 0)],
+        ..Transaction::default()
+    };
+    state.apply(state.index() + 1, &removal).is_ok()
+        && super::held::check_removal(state, ObjectKind::Network, id, now).is_ok()
 }
 
 /// Validates the spec and builds a new network.
@@ -191,18 +231,6 @@ fn reserve_node_addresses(state: &State, pool: &mut IpamPool) {
             }
         }
     }
-}
-
-/// Rejects network updates while any node is too old to apply them.
-pub(super) fn check_node_levels(state: &State) -> Result<(), Status> {
-    state
-        .node_older_than(level::NETWORKS)
-        .map_or(Ok(()), |old| {
-            Err(Status::failed_precondition(format!(
-                "node {} is too old to apply network updates: upgrade its swarmd first",
-                old.hostname
-            )))
-        })
 }
 
 /// Applies the update request to the network. `index`, the current Raft index, becomes the key

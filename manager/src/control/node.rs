@@ -65,12 +65,16 @@ impl Control {
             return Err(error::out_of_sequence());
         }
         let mut actions = Vec::new();
-        if old.desired_role() == NodeRole::Manager && spec.desired_role() == NodeRole::Worker {
-            let members = self.members().await?;
-            may_demote(&state, &members, &id).map_err(Status::failed_precondition)?;
+        if old.desired_role() != spec.desired_role() {
+            if spec.desired_role() == NodeRole::Worker {
+                let members = self.members().await?;
+                may_demote(&state, &members, &id).map_err(Status::failed_precondition)?;
+            } else {
+                state.check_may_manage(&old)?;
+            }
             // Two concurrent demotions could each pass the check and together remove the last
-            // manager. Make each demotion rewrite the cluster object, so that the second fails with
-            // a version conflict.
+            // manager, and the level could be raised during a promotion. Each of these writes the
+            // cluster object, so the second fails with a version conflict.
             let fence = Cluster::clone(cluster::of(&state)?);
             actions.push(update(fence));
         }

@@ -5,23 +5,21 @@ mod watchers;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use swarm_proto::NodeId;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::node_volumes_server::{NodeVolumes as NodeVolumesApi, NodeVolumesServer};
 use swarm_proto::v1::{
     BindVolumeRequest, BindVolumeResponse, Node, StoreAction, VolumeAssignments, VolumeReport,
     VolumeReportResponse, WatchVolumesRequest,
 };
-use swarm_proto::{NodeId, level};
-use swarm_store::{State, is_older_than};
+use swarm_store::State;
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
 use self::watchers::Watchers;
 use super::Control;
 use super::attachment::node_of;
-use crate::dispatcher::Relay;
 use crate::volumes::bind::{Bind, Verdict};
 use crate::volumes::copy::awaits_report;
 use crate::volumes::report::Report;
@@ -30,13 +28,9 @@ use crate::volumes::{kept, uses};
 /// Number of locks among which the nodes are distributed.
 const LOCKS: usize = 256;
 
-/// Makes a round trip to a node's agent, and returns whether the agent responded.
-type Probe = Arc<dyn Fn(NodeId) -> BoxFuture<'static, bool> + Send + Sync>;
-
 /// The `NodeVolumes` API of one manager.
 pub(crate) struct NodeVolumes {
     control: Control,
-    probe: Probe,
     /// Serialises the writes for one node. Tasks that start together often bind the same volume,
     /// and would otherwise keep conflicting with each other.
     locks: [Mutex<()>; LOCKS],
@@ -44,23 +38,13 @@ pub(crate) struct NodeVolumes {
 }
 
 impl NodeVolumes {
-    /// Creates the API, which uses `relay` to find out whether a node is alive.
-    pub(crate) fn through(control: Control, relay: Relay) -> Self {
-        let probe: Probe = Arc::new(move |node_id| {
-            let relay = relay.clone();
-            Box::pin(async move { relay.connect(&node_id).await.is_ok() })
-        });
-        Self::new(control, probe)
-    }
-
-    fn new(control: Control, probe: Probe) -> Self {
+    pub(crate) fn new(control: Control) -> Self {
         Self {
             watchers: Arc::new(Watchers::new(
                 Arc::clone(control.consensus.store()),
                 control.stopping.clone(),
             )),
             control,
-            probe,
             locks: std::array::from_fn(|_| Mutex::new(())),
         }
     }
@@ -108,7 +92,7 @@ impl NodeVolumes {
     /// same identity. The two are then different hosts. Its Ready status does not prove this: a
     /// host that leaves and joins again can report before its former node is marked Down.
     async fn confirm_alive(&self, holder: &str) -> Result<(), Status> {
-        if (self.probe)(holder.into()).await {
+        if (self.control.probe)(holder.into()).await {
             Ok(())
         } else {
             Err(Status::unavailable(format!(
@@ -119,24 +103,10 @@ impl NodeVolumes {
     }
 }
 
-/// Returns the calling node. Fails while it or a manager is too old to record volumes. A node
-/// whose upgrade is on trial advertises its former level, because it may be rolled back.
+/// Returns the calling node.
 fn caller<'a>(state: &'a State, node_id: &NodeId) -> Result<&'a Node, Status> {
-    state
-        .allows(level::VOLUMES)
-        .map_err(Status::unimplemented)?;
     let node = state.node(node_id).map(|node| &**node);
-    let node =
-        node.ok_or_else(|| Status::permission_denied("this node is not a member of the cluster"))?;
-    let mut described = node.description.iter();
-    if described.any(|known| is_older_than(known, level::VOLUMES)) {
-        Err(Status::unimplemented(format!(
-            "this node's volumes are not recorded until it advertises feature level {}",
-            level::VOLUMES
-        )))
-    } else {
-        Ok(node)
-    }
+    node.ok_or_else(|| Status::permission_denied("this node is not a member of the cluster"))
 }
 
 impl NodeVolumesApi for NodeVolumes {
@@ -235,14 +205,17 @@ mod tests {
 
     use super::super::testing::Fixture;
     use super::*;
-    use crate::volumes::testing::{advertise, copy};
+    use crate::volumes::testing::copy;
 
     /// Returns a cluster with the nodes n1 and n2, whose agents respond if `are_alive`.
     fn start(are_alive: bool) -> (Fixture, NodeVolumes) {
         let fixture = Fixture::new();
         fixture.write([create(node("n1", "")), create(node("n2", ""))]);
-        let probe: Probe = Arc::new(move |_| Box::pin(async move { are_alive }));
-        let api = NodeVolumes::new(fixture.control.clone(), probe);
+        let probe: crate::control::Probe = Arc::new(move |_| Box::pin(async move { are_alive }));
+        let api = NodeVolumes::new(Control {
+            probe,
+            ..fixture.control.clone()
+        });
         (fixture, api)
     }
 
@@ -275,26 +248,6 @@ mod tests {
             assert_eq!(report(&api, "n1", "a").await, Ok(0));
             assert_eq!(report(&api, "n2", "a").await, expected);
         }
-    }
-
-    #[tokio::test]
-    async fn nothing_is_recorded_while_a_manager_is_too_old() {
-        let (fixture, api) = start(true);
-        let mut old = node("old", "");
-        old.set_role(NodeRole::Manager);
-        old.description.get_or_insert_default().feature_level = level::VOLUMES - 1;
-        fixture.write([create(old)]);
-        assert_eq!(report(&api, "n1", "a").await, Err(Code::Unimplemented));
-    }
-
-    #[tokio::test]
-    async fn a_node_that_is_rolled_back_has_no_records() {
-        let (fixture, api) = start(true);
-        report(&api, "n1", "a").await.unwrap();
-        fixture.write([advertise("n1", level::VOLUMES - 1)]);
-        assert_eq!(report(&api, "n1", "a").await, Err(Code::Unimplemented));
-        let state = fixture.control.state().await.unwrap();
-        assert!(!state.node("n1").unwrap().volumes_recorded);
     }
 
     #[tokio::test]

@@ -19,7 +19,7 @@ impl Control {
     /// Applies `change` to the current notifications. Writes nothing if they stay the same.
     ///
     /// # Errors
-    /// Fails if `change` does, if a manager is too old, or if the write fails.
+    /// Fails if `change` does, or if the write fails.
     pub async fn change_notifications(
         &self,
         change: impl Fn(&mut Notifications) -> Result<(), Status>,

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use swarm_proto::actions::update;
 use swarm_proto::difference::Difference;
 use swarm_proto::image::ImageRef;
-use swarm_proto::level::PULL_POLICY;
 use swarm_proto::metadata::with_field;
 use swarm_proto::v1::{ClusterImage, Platform, Rights, Service, ServiceSpec, TaskSpec};
 use swarm_store::State;
@@ -160,13 +159,6 @@ pub(super) fn assign(
     let unchanged = current.filter(|old| old.image == new.image);
     new.image_restricted = unchanged.map_or(rights.are_limited(), |old| old.image_restricted);
     new.image_in_cluster = in_cluster;
-    if state.feature_level() < PULL_POLICY {
-        new.image_restricted = false;
-        new.pull_policy = 0;
-        new.mounts
-            .iter_mut()
-            .for_each(|mount| mount.tmpfs_options.clear());
-    }
     Ok(choice)
 }
 
@@ -209,35 +201,4 @@ fn assign_hooks(
         task.pre_start = hooks;
     }
     Ok(())
-}
-
-/// Returns a warning for each field of `spec` that an older manager or node makes ineffective.
-pub(super) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
-    let Some(container) = spec.container() else {
-        return Vec::new();
-    };
-    let has_policy = container.pull_policy != 0;
-    let has_options = container
-        .mounts
-        .iter()
-        .any(|mount| !mount.tmpfs_options.is_empty());
-    let mut warnings = Vec::new();
-    for (what, is_set) in [
-        ("the pull policy is", has_policy),
-        ("the tmpfs options are", has_options),
-    ] {
-        if is_set && let Err(reason) = state.allows(PULL_POLICY) {
-            warnings.push(format!("{what} ignored: {reason}"));
-        }
-    }
-    if has_policy
-        && warnings.is_empty()
-        && let Some(node) = state.node_older_than(PULL_POLICY)
-    {
-        let name = &node.hostname;
-        warnings.push(format!(
-            "node {name} ignores the pull policy until its swarmd is upgraded"
-        ));
-    }
-    warnings
 }

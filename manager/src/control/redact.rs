@@ -1,12 +1,11 @@
 //! Removes keys, tokens, secret data and credentials from objects sent to clients.
+//! [`super::viewer`] hides what only some users may see.
 
 use swarm_proto::Shared;
 use swarm_proto::v1::{
     AcmeConfig, BackupRecord, Cluster, Config, Node, Object, Secret, Service, ServiceSpec, Task,
     TaskSpec, object,
 };
-
-use crate::volumes::options;
 
 pub(super) fn cluster(cluster: &mut Cluster) {
     if let Some(root) = &mut cluster.root_ca {
@@ -83,10 +82,7 @@ pub(super) fn object(changed: &mut Object) {
         Some(object::Object::Secret(found)) => secret(found),
         Some(object::Object::Config(found)) => config(found),
         Some(object::Object::Node(found)) => node(found),
-        Some(object::Object::ClusterVolume(found)) => {
-            options::mask(found);
-            backup_record(&mut found.last_backup);
-        }
+        Some(object::Object::ClusterVolume(found)) => backup_record(&mut found.last_backup),
         Some(object::Object::Certificate(found)) => {
             found
                 .issued
@@ -134,15 +130,7 @@ pub(super) fn service_spec(spec: &mut ServiceSpec) {
 
 fn task_spec(spec: &mut Shared<TaskSpec>) {
     // Mutating a shared spec copies it, so do so only if there are credentials to remove.
-    let container = spec.container.as_ref();
-    if container.is_some_and(|container| container.pull_auth.is_some())
-        && let Some(container) = &mut spec.container
-    {
-        container.pull_auth = None;
-    }
-    if spec.pre_start.iter().any(|hook| hook.pull_auth.is_some()) {
-        for hook in &mut spec.pre_start {
-            hook.pull_auth = None;
-        }
+    if spec.logins().next().is_some() {
+        spec.map_logins(|_| None);
     }
 }

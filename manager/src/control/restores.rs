@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use prost::Message as _;
-use swarm_proto::level;
 use swarm_proto::v1::{
     FailRestoreRequest, PlanRestoreRequest, RestoreStep, StartRestoresRequest,
     StartRestoresResponse, VolumeRestore,
@@ -25,10 +24,6 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) type Steps = BoxStream<'static, Result<RestoreStep, Status>>;
 pub(super) type Versions = BoxStream<'static, Result<VolumeRestore, Status>>;
-
-fn check_level(state: &State) -> Result<(), Status> {
-    state.allows(level::COPIES).map_err(Status::unimplemented)
-}
 
 impl Control {
     pub(super) async fn plan_restores(
@@ -52,7 +47,6 @@ impl Control {
             ));
         }
         let state = self.state().await?;
-        check_level(&state)?;
         let mut inventory = inventory::whole(&state, &request.backups);
         if inventory.awaits_report() {
             let reported = self.state_when(|it| !inventory::whole(it, &[]).awaits_report());
@@ -69,7 +63,6 @@ impl Control {
         request: &StartRestoresRequest,
     ) -> Result<StartRestoresResponse, Status> {
         let decide = |state: &State| {
-            check_level(state)?;
             let (actions, results) = start::decide(state, request, (self.clock)())?;
             Ok((vec![actions], StartRestoresResponse { results }))
         };

@@ -1,16 +1,6 @@
 //! Numbers the revisions of a service's spec.
 
 use swarm_proto::v1::{Service, ServiceSpec};
-use swarm_store::State;
-
-/// The lowest cluster feature level at which managers number a service's specs and keep the earlier
-/// specs.
-pub(super) const SINCE: u32 = 2;
-
-/// Returns the revision number of a service's first spec.
-pub(super) fn first(state: &State) -> u64 {
-    u64::from(state.feature_level() >= SINCE)
-}
 
 /// Whether the specs differ only in the number of replicas.
 pub(super) fn is_scaled(old: &Service, new: &ServiceSpec) -> bool {
@@ -25,9 +15,9 @@ pub(super) fn is_scaled(old: &Service, new: &ServiceSpec) -> bool {
 
 /// Returns the service's revision number after an update to `spec`. Scaling does not change the
 /// number.
-pub(super) fn next(state: &State, old: &Service, spec: &ServiceSpec) -> u64 {
+pub(super) fn next(old: &Service, spec: &ServiceSpec) -> u64 {
     let same = is_scaled(old, spec) || old.spec.as_ref() == Some(spec);
-    if same || state.feature_level() < SINCE {
+    if same {
         old.revision
     } else {
         // A spec written before revisions were numbered has revision 0, which counts as 1.

@@ -4,7 +4,7 @@
 //! a write, regardless of the request that produced it. A service is authorized by what its tasks
 //! could access ([`Effects`]), not by the text of its spec.
 
-mod effects;
+pub(super) mod effects;
 pub(super) mod grants;
 mod names;
 mod routes;

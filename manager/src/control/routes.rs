@@ -9,15 +9,14 @@ mod option_tests;
 mod warnings;
 
 use swarm_identity::host_certificate;
-use swarm_proto::level::{ROUTES, SITES, TOOLS};
+use swarm_proto::host::{HOST_NETWORK, NO_NETWORK};
 use swarm_proto::replace::same_container;
 use swarm_proto::v1::{Route, Service, ServiceSpec, TaskState, TrustedProxies};
 use swarm_store::State;
 use tonic::Status;
 
 pub(super) use self::needs::Needs;
-pub(super) use self::warnings::{unprotected, warnings};
-use super::ignored::HOST_NETWORK;
+pub(super) use self::warnings::unprotected;
 use crate::certificates::secret_named;
 use crate::deployments::services::unused_counter;
 use crate::routing::lost_rules;
@@ -36,23 +35,23 @@ pub(super) fn resolve(
     if spec.routes.take_if(|list| list.routes.is_empty()).is_some() || spec.routes.is_none() {
         return Ok(());
     }
-    state.allows(ROUTES).map_err(Status::failed_precondition)?;
-    if spec.routes().iter().any(Route::has_site_options) {
-        state.allows(SITES).map_err(Status::failed_precondition)?;
-    }
-    if spec.routes().iter().any(|it| it.allow_preflight) {
-        state.allows(TOOLS).map_err(Status::failed_precondition)?;
-    }
     for route in spec.routes().iter().filter(|it| !it.basic_auth.is_empty()) {
         let secret = secret_named(state, &route.basic_auth).and_then(|it| it.spec.as_ref());
         let missing = || Status::not_found(format!("secret {} not found", route.basic_auth));
         check_users(&route.basic_auth, &secret.ok_or_else(missing)?.data)?;
     }
-    let mut hosts = spec.task.iter().flat_map(|task| &task.host);
-    if hosts.any(|host| host.network_mode == HOST_NETWORK) {
-        return Err(Status::invalid_argument(
-            "a service with host networking cannot have routes",
-        ));
+    match spec.task.as_ref().map_or("", |task| task.network_mode()) {
+        HOST_NETWORK => {
+            return Err(Status::invalid_argument(
+                "a service with host networking cannot have routes",
+            ));
+        }
+        NO_NETWORK => {
+            return Err(Status::invalid_argument(
+                "a service with --network none cannot have routes: remove one or the other",
+            ));
+        }
+        _ => {}
     }
     let added = spec
         .routes()
@@ -71,34 +70,31 @@ pub(super) fn resolve(
     Ok(())
 }
 
-/// Gives the routes of `spec` the options that a client of an earlier release has dropped.
-pub(super) fn keep_options(old: &[Route], spec: &mut ServiceSpec) {
-    for new in spec.routes.iter_mut().flat_map(|list| &mut list.routes) {
-        // A redirect has no port.
-        let is_same = |old: &&Route| old.has_address_of(new) && (old.port == 0) == (new.port == 0);
-        if let Some(old) = old.iter().find(is_same)
-            && *new == known_to_older(new)
-        {
-            *new = Route {
-                port: new.port,
-                tls_secret: new.tls_secret.clone(),
-                max_body: new.max_body,
-                ..old.clone()
-            };
-        }
+/// Fails if a route would lose all its options, as it does with a client that does not know them.
+pub(super) fn check_options_are_known(old: &[Route], new: &[Route]) -> Result<(), Status> {
+    let had_options = |new: &Route| {
+        old.iter()
+            .any(|it| it.has_address_of(new) && has_options(it))
+    };
+    match new.iter().find(|it| had_options(it) && !has_options(it)) {
+        Some(route) => Err(Status::failed_precondition(format!(
+            "the update would remove the options of the route {}{}, so its client may be too old to know them: upgrade the swarm command, or set replace_route_options",
+            route.host, route.path
+        ))),
+        None => Ok(()),
     }
 }
 
-/// Returns the fields that release 0.3.0 has.
-fn known_to_older(route: &Route) -> Route {
-    Route {
+fn has_options(route: &Route) -> bool {
+    let plain = Route {
         host: route.host.clone(),
         path: route.path.clone(),
         port: route.port,
         tls_secret: route.tls_secret.clone(),
         max_body: route.max_body,
         ..Route::default()
-    }
+    };
+    *route != plain
 }
 
 /// Makes `spec` replace the tasks of `service` if it would otherwise move a route to an untried port
@@ -148,7 +144,6 @@ pub(super) fn review(
             .into_iter()
             .map(unprotected),
     );
-    all.extend(warnings(state, before, after));
     Ok(all)
 }
 
@@ -161,9 +156,6 @@ pub(super) fn next_proxies(
         return Ok(assets::trusted_proxies(state).cloned());
     };
     given.validate().map_err(Status::invalid_argument)?;
-    if !given.networks.is_empty() {
-        state.allows(SITES).map_err(Status::failed_precondition)?;
-    }
     Needs::with_tls(state, given.terminate_tls).since(&Needs::of(state), |_| true)?;
     Ok(Some(given).filter(|it| !it.networks.is_empty()))
 }
@@ -263,7 +255,10 @@ mod tests {
         let id = fixture.create_service(proxy.clone()).await.unwrap().id;
         let blocked = refusal(&fixture, routed("web", "a.example")).await;
         assert!(blocked.contains("service 'proxy' publishes"), "{blocked}");
-        let request = RemoveServiceRequest { r#ref: id };
+        let request = RemoveServiceRequest {
+            r#ref: id,
+            version: 0,
+        };
         fixture.control.remove_service(request).await.unwrap();
         let web = fixture.create_service(routed("web", "a.example")).await;
         web.unwrap();

@@ -2,20 +2,20 @@
 
 use swarm_identity::principal::Permission;
 use swarm_proto::actions::{create, update};
+use swarm_proto::hidden::program_name;
 use swarm_proto::id::random_id;
-use swarm_proto::level::DEPLOYMENTS;
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
-    CreateRunRequest, Object, OneOff, Service, ServiceSpec, Task, TaskSpec, TaskState,
+    CreateRunRequest, Object, OneOff, Service, ServiceSpec, Task, TaskAccess, TaskSpec, TaskState,
     UpdateRunRequest,
 };
 use swarm_store::State;
 use tonic::Status;
 
 use super::service::service_id;
-use super::{Control, error, found, redact, validate, written};
+use super::{Control, error, found, validate, written};
 use crate::orchestrator::one_off::{RUNS_MAX, new_task, other_writer};
 use crate::orchestrator::renewal::with_new_tasks;
 use crate::orchestrator::view::is_live;
@@ -23,9 +23,6 @@ use crate::orchestrator::view::is_live;
 impl Control {
     pub(super) async fn create_run(&self, request: CreateRunRequest) -> Result<Task, Status> {
         let state = self.state().await?;
-        state
-            .allows(DEPLOYMENTS)
-            .map_err(Status::failed_precondition)?;
         let id = service_id(&state, &request.service)?;
         let mut service = found(state.service(&id), "service", &id)?;
         self.authorize_command(&state, &mut service)?;
@@ -41,11 +38,14 @@ impl Control {
             ..new_task(&state, &service, spec, origin, (self.clock)())
         };
         admit(&state, &task)?;
-        let state = self.write(vec![create(task)]).await?;
+        let access = access_by(&task);
+        let mut actions = vec![create(task)];
+        self.record_grants(&state, &mut actions, false);
+        let state = self.commit_with(actions, Some(access)).await?;
         if let Some(principal) = &self.principal {
             principal.log(&format!("service run {}: task {id}", service.name()));
         }
-        written(state.task(&id), "task", &id).map(shown)
+        written(state.task(&id), "task", &id).map(|task| self.shown_task(task))
     }
 
     pub(super) async fn update_run(&self, request: UpdateRunRequest) -> Result<Task, Status> {
@@ -71,7 +71,8 @@ impl Control {
             });
             Ok((vec![vec![renewal]], task))
         };
-        self.write_decided(|| async {}, decide).await.map(shown)
+        let task = self.write_decided(|| async {}, decide).await?;
+        Ok(self.shown_task(task))
     }
 
     fn user(&self) -> &str {
@@ -114,11 +115,6 @@ impl Control {
     }
 }
 
-fn shown(mut task: Task) -> Task {
-    redact::task(&mut task);
-    task
-}
-
 /// Returns the service's task spec with the request's changes.
 fn task_spec(service: &Service, request: CreateRunRequest) -> Result<TaskSpec, Status> {
     let overrides = request.spec.unwrap_or_default();
@@ -143,6 +139,20 @@ fn task_spec(service: &Service, request: CreateRunRequest) -> Result<TaskSpec, S
         container.mounts.retain(|mount| !mount.is_written());
     }
     Ok(task)
+}
+
+/// Returns the audit's record of a run.
+fn access_by(task: &Task) -> TaskAccess {
+    let container = task.container();
+    let words = container.map(|it| [it.command.as_slice(), &it.args].concat());
+    TaskAccess {
+        task_id: task.id.clone(),
+        task_name: task_short_name(task),
+        service_id: task.service_id.clone(),
+        program: program_name(&words.unwrap_or_default()),
+        terminal: container.is_some_and(|it| it.tty),
+        ..TaskAccess::default()
+    }
 }
 
 /// Rejects a task that would exceed the service's limit, or be a second writer of its data.

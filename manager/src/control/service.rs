@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use swarm_proto::actions::{create, remove, update};
 use swarm_proto::difference::respell;
+use swarm_proto::host::{HOST_NETWORK, HOST_PORT_ADDRESS, NO_NETWORK};
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
-use swarm_proto::level;
+use swarm_proto::level::Gate;
 use swarm_proto::metadata::{with_field, with_warnings};
 use swarm_proto::port_check::NEEDS_OWN_NETWORK;
 use swarm_proto::settings::NetworkNames;
@@ -24,18 +25,19 @@ use swarm_store::State;
 use tonic::{Code, Response, Status};
 
 use super::filter::{NameMatch, any_of, check, passes};
-use super::ignored::{self, HOST_NETWORK};
+use super::ignored;
 use super::page::Page;
 use super::references::Budget;
 use super::{
     Control, bounded, dual_stack, error, expecting, found, ports, privileges, pull_rules, redact,
-    references, revisions, routes, stale_read_after, validate, written,
+    references, revisions, routes, stale_read_after, validate, viewer, written,
 };
 use crate::deployments::services::unused_counter;
+use crate::migrations::first_start;
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::renewal::is_paused;
 use crate::orchestrator::view::{is_lost, is_serving, on_lost_node};
-use crate::volumes::{data_rule, kept, overlap};
+use crate::volumes::{data_rule, kept};
 
 /// The valid values of the `mode` filter.
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
@@ -44,7 +46,7 @@ impl Control {
     pub(super) async fn get_service(&self, request: GetServiceRequest) -> Result<Service, Status> {
         let state = self.state().await?;
         let id = service_id(&state, &request.r#ref)?;
-        found(state.service(&id), "service", &id).map(shown)
+        found(state.service(&id), "service", &id).map(|service| self.shown(service))
     }
 
     pub(super) async fn list_services(
@@ -79,8 +81,7 @@ impl Control {
         let found = state.services_after(page.after());
         let found = found.filter(|service| listed(service, &request));
         let shown = found.map(|service| {
-            let mut shown = Service::clone(service);
-            redact::service(&mut shown);
+            let mut shown = self.shown(Service::clone(service));
             if request.with_status {
                 shown.status = Some(status(&state, service));
             }
@@ -111,11 +112,12 @@ impl Control {
         }
         let mut warnings = ignored::strip(&mut spec);
         // Run the stateless checks before the linearizable read.
+        viewer::check_placeholders(None, &spec)?;
         validate::service_spec(&spec).map_err(error::invalid)?;
         let state = self.state().await?;
-        warnings.extend(pull_rules::warnings(&state, &spec));
         warnings.extend(pull_rules::assign(&state, &self.rights(), None, &mut spec)?.warnings);
-        dual_stack::assign(&state, None, &mut spec);
+        dual_stack::assign(None, &mut spec);
+        added_security_options(None, &spec).map_err(error::invalid)?;
         let (new, network) = creation(&state, spec, &mut Budget::default())?;
         let id = new.id.clone();
         if let Some(spec) = &new.spec {
@@ -128,7 +130,7 @@ impl Control {
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
         let state = self.write_published(network, action).await?;
         Ok(CreateServiceResponse {
-            service: Some(shown(written(state.service(&id), "service", &id)?)),
+            service: Some(self.shown(written(state.service(&id), "service", &id)?)),
             warnings,
         })
     }
@@ -150,20 +152,26 @@ impl Control {
         let id = service_id(&state, &request.service_id)?;
         let old = found(state.service(&id), "service", &id)?;
         if let Some(old) = old.spec.as_ref().filter(|_| !request.replace_route_options) {
-            routes::keep_options(old.routes(), &mut spec);
+            routes::check_options_are_known(old.routes(), spec.routes())?;
         }
-        validate::service_update(old.spec.as_ref(), &spec).map_err(error::invalid)?;
+        viewer::restore(old.spec.as_ref(), &mut spec);
+        // The placeholders of an earlier version may stand for nothing.
+        let placeholders = viewer::check_placeholders(old.spec.as_ref(), &spec);
+        if placeholders.is_ok() {
+            validate::service_update(old.spec.as_ref(), &spec).map_err(error::invalid)?;
+        }
         if old.version() != request.version {
             return Err(error::out_of_sequence());
         }
-        warnings.extend(pull_rules::warnings(&state, &spec));
+        placeholders?;
         if spec.routes.is_none() {
             // The client may not know routes, as the `docker` command does not.
             spec.routes = old.spec.as_ref().and_then(|old| old.routes.clone());
         }
         keep_hooks(&old, &mut spec);
         let image = pull_rules::assign(&state, &self.rights(), Some(&old), &mut spec)?;
-        dual_stack::assign(&state, Some(&old), &mut spec);
+        dual_stack::assign(Some(&old), &mut spec);
+        added_security_options(old.spec.as_ref(), &spec).map_err(error::invalid)?;
         let before = old.spec.clone();
         let (mut new, network) = change(
             &state,
@@ -173,8 +181,7 @@ impl Control {
             (self.clock)(),
             &mut Budget::default(),
         )?;
-        new.updated_unchanged =
-            new.spec == before && state.allows(swarm_proto::level::TOOLS).is_ok();
+        new.updated_unchanged = new.spec == before;
         image.check(&state, &new)?;
         warnings.extend(image.warnings);
         warnings.extend(routes::review(&state, new.name(), new.spec.as_ref())?);
@@ -184,7 +191,14 @@ impl Control {
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
         let state = self.write_published(network, action).await?;
         let service = written(state.service(&id), "service", &id)?;
-        Ok(with_warnings(shown(service), &warnings))
+        Ok(with_warnings(self.shown(service), &warnings))
+    }
+
+    /// Returns a service as the caller may see it.
+    pub(super) fn shown(&self, mut service: Service) -> Service {
+        redact::service(&mut service);
+        self.viewer().service(&mut service);
+        service
     }
 
     /// Writes a service, and creates the ingress network in the same transaction if its ports need
@@ -218,7 +232,7 @@ impl Control {
         let warnings = routes::review(&state, name, None)?;
         let service = state.service(&id);
         let released = service.map(|it| kept::release_of_double(&state, it));
-        self.write(vec![remove(ObjectKind::Service, &id, 0)])
+        self.write(vec![remove(ObjectKind::Service, &id, request.version)])
             .await?;
         if let Some(released) = released.filter(|it| !it.is_empty()) {
             // This follows from the removal, so it needs no right to change volumes.
@@ -249,22 +263,20 @@ pub(super) fn creation(
 ) -> Result<(Service, Option<StoreAction>), Status> {
     resolve_networks(state, &mut spec).map_err(error::in_field("task.networks"))?;
     references::resolve(state, &mut spec, budget)?;
-    settle_default_order(state, &mut spec);
-    added_security_options(None, &spec).map_err(error::invalid)?;
+    settle_default_order(&mut spec);
+    check_supported(state, &spec)?;
     privileges::check(state, None, &spec)?;
     routes::resolve(state, None, &mut spec).map_err(error::in_field("routes"))?;
     let id = random_id();
     ports::check(state, &id, None, &spec).map_err(error::in_field("endpoint.ports"))?;
     let network = ports::ingress_network(state, &spec);
-    let new = Service {
+    let mut new = Service {
         id,
-        revision: revisions::first(state),
-        protects_mounts: overlap::protects(state, None, &spec),
-        binds_directories: data_rule::binds_directories(state, None, &spec),
-        keeps_data: data_rule::keeps_data(state, None, &spec),
+        revision: 1,
         spec: Some(spec),
         ..Service::default()
     };
+    new.flag_data_rule(state.feature_level());
     Ok((new, network))
 }
 
@@ -291,11 +303,11 @@ pub(super) fn change(
     keep_credentials(old.spec.as_ref(), &mut spec);
     resolve_networks(state, &mut spec).map_err(error::in_field("task.networks"))?;
     references::resolve(state, &mut spec, budget)?;
-    settle_default_order(state, &mut spec);
+    settle_default_order(&mut spec);
     if let Some(old) = &old.spec {
         keep_spelling(old, &mut spec, state);
     }
-    added_security_options(old.spec.as_ref(), &spec).map_err(error::invalid)?;
+    check_supported(state, &spec)?;
     privileges::check(state, old.spec.as_ref(), &spec)?;
     routes::resolve(state, old.spec.as_ref(), &mut spec).map_err(error::in_field("routes"))?;
     routes::roll_out_new_ports(state, &old, &mut spec);
@@ -303,17 +315,12 @@ pub(super) fn change(
         .map_err(error::in_field("endpoint.ports"))?;
     let network = ports::ingress_network(state, &spec);
     let only_scaled = revisions::is_scaled(&old, &spec);
-    let keeps_data =
-        old.keeps_data || (!only_scaled && data_rule::keeps_data(state, Some(&old), &spec));
-    if keeps_data && !only_scaled && data_rule::has_unkept_data(state, &old) {
+    if !only_scaled && data_rule::has_unkept_data(state, &old) {
         let task = spec.task.get_or_insert_default();
         task.force_update = task.force_update.max(unused_counter(&old));
     }
-    let revision = revisions::next(state, &old, &spec);
-    let new = Service {
-        protects_mounts: overlap::protects(state, Some(&old), &spec),
-        binds_directories: data_rule::binds_directories(state, Some(&old), &spec),
-        keeps_data,
+    let revision = revisions::next(&old, &spec);
+    let mut new = Service {
         spec: Some(spec),
         revision,
         rolled_back: old.rolled_back && revision == old.revision,
@@ -328,6 +335,8 @@ pub(super) fn change(
         update_status: status_after_change(old.update_status, only_scaled),
         ..old
     };
+    first_start::settle(state, &mut new)
+        .map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
     Ok((new, network))
 }
 
@@ -373,11 +382,18 @@ fn keep_client_defaults(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn Ne
     });
 }
 
-/// Leaves `order_is_default` set only where it has an effect and every manager can store it.
-fn settle_default_order(state: &State, spec: &mut ServiceSpec) {
+/// Fails if a leader of the previous release would misread the spec.
+fn check_supported(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
+    if spec.task.iter().any(|task| task.has_no_network()) {
+        state.allows(Gate::NoNetwork)?;
+    }
+    Ok(())
+}
+
+/// Leaves `order_is_default` set only where it has an effect.
+fn settle_default_order(spec: &mut ServiceSpec) {
     for config in spec.update.iter_mut().chain(&mut spec.rollback) {
-        config.order_is_default &=
-            config.order() == UpdateOrder::StopFirst && state.feature_level() >= level::SERVING;
+        config.order_is_default &= config.order() == UpdateOrder::StopFirst;
     }
 }
 
@@ -393,11 +409,6 @@ pub(super) fn service_id(state: &State, reference: &str) -> Result<String, Statu
     state
         .resolve(ObjectKind::Service, reference)
         .map_err(error::resolve)
-}
-
-pub(super) fn shown(mut service: Service) -> Service {
-    redact::service(&mut service);
-    service
 }
 
 /// Returns the service's mode as a value of the `mode` filter.
@@ -480,43 +491,48 @@ fn unused_name(state: &State, separator: &str) -> String {
     unused.next().unwrap_or_else(random_id)
 }
 
-/// Resolves network names to IDs and rejects duplicates. The name "host" selects host networking.
+/// Rejects the settings that contradict the network mode "host" or "none".
+fn check_network_mode(spec: &ServiceSpec) -> Result<(), String> {
+    let Some(task) = &spec.task else {
+        return Ok(());
+    };
+    let other = task.networks.first().map(|network| &network.target);
+    match (task.network_mode(), other) {
+        (HOST_NETWORK, Some(other)) => Err(format!(
+            "host networking cannot be combined with other networks: remove network {other}"
+        )),
+        (HOST_NETWORK, None) if task.has_port_check() => Err(NEEDS_OWN_NETWORK.to_owned()),
+        (HOST_NETWORK, None) if spec.ports().iter().any(|it| it.is_on_one_address()) => {
+            Err(HOST_PORT_ADDRESS.to_owned())
+        }
+        (NO_NETWORK, Some(other)) => Err(format!(
+            "--network none cannot be combined with other networks: remove it, or network {other}"
+        )),
+        (NO_NETWORK, None) if !spec.ports().is_empty() => Err(
+            "a service with --network none cannot publish ports: remove one or the other"
+                .to_owned(),
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Resolves network names to IDs and rejects duplicates. The names "host" and "none" select a
+/// network mode.
 fn resolve_networks(state: &State, spec: &mut ServiceSpec) -> Result<(), Status> {
+    if let Some(task) = &mut spec.task {
+        task.settle_network_mode();
+    }
+    check_network_mode(spec).map_err(Status::invalid_argument)?;
     let Some(task) = &mut spec.task else {
         return Ok(());
     };
-    if task
-        .networks
-        .iter()
-        .any(|network| network.target == HOST_NETWORK)
-    {
-        task.networks
-            .retain(|network| network.target != HOST_NETWORK);
-        HOST_NETWORK.clone_into(&mut task.host.get_or_insert_default().network_mode);
-    }
-    let uses_host = task
-        .host
-        .iter()
-        .any(|host| host.network_mode == HOST_NETWORK);
-    if uses_host && let Some(other) = task.networks.first() {
-        return Err(Status::invalid_argument(format!(
-            "host networking cannot be combined with other networks: remove network {}",
-            other.target
-        )));
-    }
-    if uses_host && task.has_port_check() {
-        return Err(Status::invalid_argument(NEEDS_OWN_NETWORK));
-    }
     // Drop "bridge" from the list: every task is implicitly attached to its node's bridge.
     task.networks.retain(|network| network.target != "bridge");
     let mut seen = HashSet::new();
     for network in &mut task.networks {
         let id = state
             .resolve(ObjectKind::Network, &network.target)
-            .map_err(|missing| match network.target.as_str() {
-                "none" => Status::unimplemented("--network none is not available for services: use a network created with --internal"),
-                _ => error::resolve(missing),
-            })?;
+            .map_err(error::resolve)?;
         if state.ingress_network() == Some(id.as_str()) {
             return Err(Status::invalid_argument(format!(
                 "Service cannot be explicitly attached to the ingress network {:?}",

@@ -16,7 +16,6 @@ use prost::Message as _;
 use swarm_proto::actions::{create, remove};
 use swarm_proto::defaults::TRANSACTION_MAX;
 use swarm_proto::id::random_id;
-use swarm_proto::level::DEPLOYMENTS;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
@@ -119,6 +118,7 @@ impl Control {
                     None => history::undo(state, &request.name, undone, now, budget)?,
                 };
                 plan.options.timeout = request.timeout;
+                plan.confirm_undo(state, first_undone, &request.confirmed)?;
                 Ok(plan)
             },
         )
@@ -137,7 +137,6 @@ impl Control {
         let mut budget = Budget::default();
         for attempt in 1.. {
             let state = self.state().await?;
-            state.allows(5).map_err(Status::failed_precondition)?;
             if let Some(principal) = &self.principal {
                 super::rights::check_stack(&state, principal, stack)?;
             }
@@ -161,9 +160,7 @@ impl Control {
                 return Ok(planned.shown(&state, 0, awaited));
             }
             let number = last_number + 1;
-            let rollout = (state.feature_level() >= DEPLOYMENTS)
-                .then(|| self.begin_rollout(&state, planned.options.clone()));
-            let awaited = if rollout.is_some() { number } else { 0 };
+            let rollout = self.begin_rollout(&state, planned.options.clone());
             if let Some(last) = last.filter(|_| outcome.is_open()) {
                 let note = format!("deployment {number} began before its end");
                 let verdict = Verdict::new(DeploymentOutcome::Superseded, Some(note));
@@ -178,7 +175,7 @@ impl Control {
             let actions = std::mem::take(&mut planned.actions);
             match self.write_all(&state, actions, now).await {
                 Err(status) if may_be_outdated(&status) && attempt < ATTEMPTS => {}
-                written => return Ok(planned.shown(&*written?, number, awaited)),
+                written => return Ok(planned.shown(&*written?, number, number)),
             }
         }
         unreachable!("the last attempt returns")
@@ -277,16 +274,8 @@ impl Plan {
     }
 
     /// Adds actions that record the deployment and prune the oldest ones.
-    fn record_history(
-        &mut self,
-        state: &State,
-        number: u64,
-        undoes: u64,
-        mut rollout: Option<Rollout>,
-    ) {
-        if rollout.is_none() {
-            self.services.clear();
-        }
+    fn record_history(&mut self, state: &State, number: u64, undoes: u64, rollout: Rollout) {
+        let mut rollout = Some(rollout);
         let mut changes = in_parts(std::mem::take(&mut self.changes)).into_iter();
         let mut services = in_parts(std::mem::take(&mut self.services)).into_iter();
         let count = changes.len().max(services.len()).max(1);

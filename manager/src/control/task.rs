@@ -20,9 +20,14 @@ impl Control {
         let id = state
             .resolve(ObjectKind::Task, &request.r#ref)
             .map_err(error::resolve)?;
-        let mut task = found(state.task(&id), "task", &id)?;
+        found(state.task(&id), "task", &id).map(|task| self.shown_task(task))
+    }
+
+    /// Returns a task as the caller may see it.
+    pub(super) fn shown_task(&self, mut task: Task) -> Task {
         redact::task(&mut task);
-        Ok(task)
+        self.viewer().task(&mut task);
+        task
     }
 
     pub(super) async fn list_tasks(
@@ -61,11 +66,7 @@ impl Control {
                 })
                 && listed(task, &request)
         };
-        let shown = |task: &Arc<Task>| {
-            let mut shown = Task::clone(task);
-            redact::task(&mut shown);
-            shown
-        };
+        let shown = |task: &Arc<Task>| self.shown_task(Task::clone(task));
         // Use the narrowest index, so that listing one service does not scan all tasks.
         let few: Option<BTreeMap<&str, &Arc<Task>>> = if !request.services.is_empty() {
             let of_services = services

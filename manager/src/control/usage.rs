@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
-use swarm_proto::level;
 use swarm_proto::v1::{
     RebalanceRequest, RebalanceResponse, ReportUsageResponse, ServiceUsage, StoreAction,
     UsageReport, store_action,
@@ -46,12 +45,7 @@ impl Control {
         report
             .usage
             .retain(|service, _| service.is_empty() || own.contains(service.as_str()));
-        let feature_level = state.feature_level();
-        let mut room = if feature_level >= level::OWNERSHIP {
-            RESTRICTED_BYTES
-        } else {
-            0
-        };
+        let mut room = RESTRICTED_BYTES;
         report.restricted_volumes.retain(|name, ownership| {
             room = room.saturating_sub(name.len() + ownership.encoded_len() + 8);
             room > 0
@@ -60,7 +54,7 @@ impl Control {
             has_changed(&node.usage, &report.usage)
                 || node.restricted_volumes != report.restricted_volumes
         });
-        if is_changed && feature_level >= level::OPERATIONS {
+        if is_changed {
             let action = Some(store_action::Action::Usage(report));
             self.write(vec![StoreAction { action }]).await?;
         }

@@ -9,18 +9,17 @@ use swarm_proto::v1::{
     AdoptVolumeRequest, ClusterVolume, DataCopy, FailRestoreRequest, FailRestoreResponse,
     ForgetVolumeRequest, ForgetVolumeResponse, GetBackupCredentialsRequest,
     GetVolumeWarningsRequest, GetVolumeWarningsResponse, ListVolumesRequest, ListVolumesResponse,
-    Object, ObjectKind, PlaceVolumeRequest, PlaceVolumeResponse, PlanRestoreRequest,
-    RecordBackupRequest, RecordBackupResponse, S3Credentials, Service, StartRestoresRequest,
-    StartRestoresResponse, StoreAction, Transaction, WatchRestoreRequest, object,
+    Object, ObjectKind, PlanRestoreRequest, RecordBackupRequest, RecordBackupResponse,
+    S3Credentials, Service, StartRestoresRequest, StartRestoresResponse, StoreAction, Transaction,
+    WatchRestoreRequest, object,
 };
 use swarm_store::State;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::page::Page;
 use super::restores::{Steps, Versions};
-use super::{Control, bounded, error, found, rights, written};
-use crate::restores::place;
-use crate::volumes::{admin, data_rule, kept, lookup, options, overlap, rivals, spares, warnings};
+use super::{Control, bounded, error, rights, written};
+use crate::volumes::{admin, data_rule, kept, lookup, overlap, rivals, spares, warnings};
 
 /// Maximum attempts of a write that conflicts with concurrent changes to volume records.
 const ATTEMPTS: usize = 10;
@@ -121,11 +120,7 @@ fn data_warnings(state: &State, service: &Service) -> Vec<String> {
     if let Some(rival) = rivals::find(state, service) {
         all.push(format!("service {name}: {}: {}", rival.text, rival.remedy));
     }
-    let risks = [
-        data_rule::left_behind(state, service),
-        data_rule::discarded_volumes(state, service),
-    ];
-    for risk in risks.into_iter().flatten() {
+    if let Some(risk) = data_rule::discarded_volumes(state, service) {
         all.push(format!("service {name}: {}: {}", risk.text, risk.remedy));
     }
     all
@@ -148,11 +143,6 @@ fn is_conflict(status: &Status) -> bool {
         status.code(),
         Code::Aborted | Code::AlreadyExists | Code::NotFound
     )
-}
-
-fn shown(mut volume: ClusterVolume) -> ClusterVolume {
-    options::mask(&mut volume);
-    volume
 }
 
 /// Returns the copies that match the request, and that no record lists.
@@ -183,8 +173,10 @@ impl VolumeControl for Control {
         let page = Page::of(PAGE_SIZE, &request.page_token)?;
         let found = lookup::matching(&state, &request.r#ref, &request.node)?.into_iter();
         let found = found.filter(|volume| volume.id.as_str() > page.after());
-        let (mut volumes, next_page_token) = page.take(found.cloned().map(shown), |one| &one.id)?;
+        let (mut volumes, next_page_token) = page.take(found.cloned(), |one| &one.id)?;
+        let viewer = control.viewer();
         for volume in volumes.iter_mut().filter(|_| !control.is_admin()) {
+            viewer.volume(volume);
             super::redact::backup_record(&mut volume.last_backup);
         }
         Ok(Response::new(ListVolumesResponse {
@@ -219,8 +211,7 @@ impl VolumeControl for Control {
                 warnings.extend(data_warnings(&state, service));
             }
         }
-        let images = Vec::new();
-        bounded(GetVolumeWarningsResponse { warnings, images }).map(Response::new)
+        bounded(GetVolumeWarningsResponse { warnings }).map(Response::new)
     }
 
     async fn adopt_volume(
@@ -236,19 +227,7 @@ impl VolumeControl for Control {
         let id = control.write_decided(|| async {}, decide).await?;
         let state = self.consensus.store().state();
         let volume = written(state.volume(&id), "volume", &id)?;
-        Ok(Response::new(shown(volume)))
-    }
-
-    async fn place_volume(
-        &self,
-        request: Request<PlaceVolumeRequest>,
-    ) -> Result<Response<PlaceVolumeResponse>, Status> {
-        let state = self.seen_by(&request).state().await?;
-        let request = request.into_inner();
-        let lost = found(state.volume(&request.id), "volume", &request.id)?;
-        let chosen = place::for_lost(&state, &lost, &request.preferred_node_id, (self.clock)());
-        let node_id = chosen.unwrap_or_default();
-        Ok(Response::new(PlaceVolumeResponse { node_id }))
+        Ok(Response::new(volume))
     }
 
     async fn plan_restore(
@@ -315,6 +294,7 @@ impl VolumeControl for Control {
     ) -> Result<Response<ForgetVolumeResponse>, Status> {
         let wanted = request.get_ref().volume.clone().unwrap_or_default();
         let decide = |state: &State| {
+            admin::check_confirmed(state, &wanted, &request.get_ref().confirmed)?;
             let (actions, released) = admin::forget(state, &wanted)?;
             Ok((vec![actions], released))
         };
@@ -361,25 +341,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_list_watch_or_error_shows_a_password() {
+    async fn a_conflict_of_options_quotes_no_value() {
         let fixture = fixture();
-        let request = Request::new(ListVolumesRequest::default());
-        let listed = fixture.control.list_volumes(request).await.unwrap();
-        let state = fixture.consensus.store().state();
-        let stored = state.objects_of(ObjectKind::ClusterVolume).next().unwrap();
         let mut db = service("db", "data");
         mounts(&mut db)[0].volume_options = pairs(&[("o", "ro")]);
         let refused = fixture.create_service(db.spec.unwrap()).await.unwrap_err();
-        for text in [
-            format!("{listed:?}"),
-            format!("{:?}", super::super::shown(&stored)),
-            refused.message().to_owned(),
-        ] {
-            assert!(
-                text.contains("password=*") && !text.contains("hunter2"),
-                "{text}"
-            );
-        }
+        let text = refused.message();
+        assert!(text.contains("(option o has another value)"), "{text}");
     }
 
     #[test]

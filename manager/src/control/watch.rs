@@ -8,7 +8,7 @@ use std::collections::{HashSet, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 
-use futures::{Stream, StreamExt as _};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use swarm_identity::PeerIdentity;
 use swarm_identity::admission::{Quota, QuotaPermit};
@@ -116,17 +116,22 @@ impl Control {
             _permit: permit,
             _share: share,
         };
-        Ok(Box::pin(futures::stream::unfold(
-            Some(watcher),
-            |watcher| async move {
-                let mut watcher = watcher?;
-                match watcher.next().await {
-                    Ok(message) => Some((Ok(message), Some(watcher))),
-                    // Send the error as the last item of the stream.
-                    Err(status) => Some((Err(status), None)),
-                }
-            },
-        )))
+        let messages = futures::stream::unfold(Some(watcher), |watcher| async move {
+            let mut watcher = watcher?;
+            match watcher.next().await {
+                Ok(message) => Some((Ok(message), Some(watcher))),
+                // Send the error as the last item of the stream.
+                Err(status) => Some((Err(status), None)),
+            }
+        });
+        let control = self.clone();
+        Ok(Box::pin(messages.map_ok(move |mut message| {
+            let viewer = control.viewer();
+            for event in &mut message.events {
+                viewer.versions(&mut event.object);
+            }
+            message
+        })))
     }
 }
 
@@ -237,8 +242,8 @@ fn ended(error: WatchError) -> Status {
     }
 }
 
-/// Converts an object for clients, without keys, tokens and credentials. For a kind that clients
-/// never see, returns an empty object.
+/// Converts an object for admins, without keys, tokens and credentials. For a kind that clients
+/// never see, returns an empty object. Other users get it through a [`Viewer`](super::Viewer).
 #[must_use]
 pub fn shown(object: &AnyObject) -> Object {
     let mut object = object.into();

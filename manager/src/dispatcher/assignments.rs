@@ -27,7 +27,6 @@ pub use self::delta::Delta;
 pub use self::encode::{CommonChanges, messages};
 pub use self::journal::{Journal, Missed};
 pub use self::node::{Advance, NodeAssignments, Tables};
-pub use self::rows::PUBLIC_ADDR_LABEL;
 
 fn change(kind: Kind) -> AssignmentChange {
     AssignmentChange { change: Some(kind) }

@@ -20,7 +20,6 @@ use swarm_identity::tunnel::CHUNKS;
 use swarm_identity::{Caller, Tunnel};
 use swarm_node_client::half_closed::splice;
 use swarm_node_client::{Io, Nodes};
-use swarm_proto::level::RELAY;
 use swarm_proto::v1::relay_client::RelayClient;
 use swarm_proto::v1::relay_server::{self, RelayServer};
 use swarm_proto::v1::{
@@ -159,7 +158,7 @@ impl Relay {
     /// Opens a new connection to the API of a node of this cluster.
     ///
     /// # Errors
-    /// Fails with `NotFound` if there is no such node, `Unimplemented` if its version has no relay,
+    /// Fails with `NotFound` if there is no such node,
     /// and `Unavailable` if it does not respond within a few seconds.
     pub async fn connect(&self, node_id: &NodeId) -> Result<Tunnel, Status> {
         let name = self.named(node_id)?;
@@ -201,13 +200,7 @@ impl Relay {
         let Some(described) = &node.description else {
             return Err(not_connected(node_id));
         };
-        let name = &described.hostname;
-        if described.feature_level < RELAY {
-            return Err(Status::unimplemented(format!(
-                "node {name} runs an older version of swarmd, which does not support relayed requests: upgrade it"
-            )));
-        }
-        Ok(name.clone())
+        Ok(described.hostname.clone())
     }
 
     /// Requests a connection through the node's session with this manager.

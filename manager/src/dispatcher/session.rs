@@ -115,7 +115,7 @@ struct Session {
     /// balancing. The leader may be waiting for its acknowledgement before it stops that task.
     awaited: AtomicU64,
     /// The node's full description, kept for a later write while only part of it can be stored.
-    /// This happens while some managers are too old for its fields, or another node has its
+    /// This happens while a manager would drop a field, or another node has its
     /// hostname.
     withheld: Mutex<Option<Box<NodeDescription>>>,
     /// Whether the stored description keeps a departure until the node is Ready.
@@ -325,11 +325,7 @@ impl Session {
                 ) => waiting.push_back(report),
                 // An unknown message from a newer agent still counts as a heartbeat.
                 Some(agent_message::Message::Heartbeat(_)) | None => {
-                    let is_due = |whole: &mut Box<NodeDescription>| {
-                        waiting.is_empty()
-                            && self.store_state().needs_description(&self.node_id, whole)
-                    };
-                    let whole = self.withheld.lock().take_if(is_due);
+                    let whole = self.withheld.lock().take_if(|_| waiting.is_empty());
                     waiting.extend(whole.map(|whole| agent_message::Message::Description(*whole)));
                 }
             }

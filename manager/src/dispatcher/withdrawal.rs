@@ -310,6 +310,7 @@ mod tests {
                 state: self.state.clone().into(),
                 at: None,
                 author: None,
+                access: None,
             };
             self.waiting.observe(&change, self.now);
             index

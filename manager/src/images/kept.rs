@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::image::ImageRef;
-use swarm_proto::level::FAILOVER;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{
     ClusterImage, ContainerSpec, Node, PullPolicy, Service, ServiceSpec, Task, TaskState,
@@ -121,9 +120,6 @@ fn in_use<'a>(state: &'a State, service: &'a Service) -> BTreeSet<&'a str> {
 /// Returns the records that should exist. A new one has neither an ID nor copies.
 pub(super) fn wanted(state: &State) -> Vec<ClusterImage> {
     let mut records: BTreeMap<(String, String), ClusterImage> = BTreeMap::new();
-    if state.feature_level() < FAILOVER {
-        return Vec::new();
-    }
     let key = |image: &ClusterImage| {
         let platform = image.platform.clone().unwrap_or_default();
         (image.reference(), platform.architecture)
@@ -186,6 +182,6 @@ pub fn depends_on_login(state: &State, task: &Task, node: &Node) -> bool {
         .iter()
         .flat_map(|it| it.holders())
         .chain(users.iter().copied());
-    let is_kept = !records.is_empty() && node.feature_level() >= FAILOVER && holders.any(is_source);
+    let is_kept = !records.is_empty() && holders.any(is_source);
     container.pull_policy() == PullPolicy::Always || !(is_kept || users.contains(&&*node.id))
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use swarm_proto::level;
 use swarm_proto::v1::{ContainerSpec, Node, PullPolicy, Service, UpdateState};
 use swarm_store::State;
 
@@ -38,9 +37,7 @@ fn new_container<'a>(state: &State, service: &'a Service) -> Option<&'a Containe
 
 /// Whether a node that runs a task of the service is likely to run its successor too.
 fn stays_on(node: &Node, service: &Service) -> bool {
-    node.feature_level() >= level::PREFETCH
-        && is_reachable(node)
-        && meets(node, &constraints(service.placement()))
+    is_reachable(node) && meets(node, &constraints(service.placement()))
 }
 
 /// Returns what the node needs in order to pull the new images of the services that it runs.

@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use swarm_proto::actions::update;
-use swarm_proto::level;
 use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::{
     ClusterVolume, MovePhase, Node, NodeState, StoreAction, SupersededCopy, Task, TaskState,
@@ -90,10 +89,6 @@ pub(crate) fn report(
         }
         (MovePhase::Copying, Update::CaughtUp(true)) => {
             check_nodes(state, moving).map_err(Status::unavailable)?;
-            // An older leader would never end the wait.
-            if state.feature_level() < level::DEPLOYMENTS {
-                return Ok(stop_tasks(state, moving));
-            }
             next.caught_up = true;
         }
         (MovePhase::Finishing, Update::Verified(true)) => return Ok(switch(state, moving)),

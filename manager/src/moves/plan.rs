@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_proto::level;
 use swarm_proto::v1::{
     ClusterVolume, Departure, MovedVolume, Node, NodeAvailability, VolumeMove, VolumeScope,
 };
@@ -150,7 +149,8 @@ impl<'a> Planner<'a> {
             if let Some(service) = self.state.service(&follower.task.service_id)
                 && data_rule::has_unkept_data(self.state, service)
             {
-                let (name, remedy) = (service.name(), data_rule::deploy_again(self.state, service));
+                let name = service.name();
+                let remedy = data_rule::deploy_again(service);
                 return Err(format!(
                     "service {name} would lose what it has written to a VOLUME of its image: first {remedy}"
                 ));
@@ -188,13 +188,6 @@ impl<'a> Planner<'a> {
             return Err(format!("it is already on {host}"));
         }
         check_node(target)?;
-        let kept = set.volumes.iter().find(|it| it.kept_for().is_some());
-        if let Some(kept) = kept.filter(|_| target.feature_level() < level::KEPT_DATA) {
-            let name = kept.name();
-            return Err(format!(
-                "node {host} is too old to mount volume {name}: upgrade its swarmd"
-            ));
-        }
         let closed = match target.availability() {
             NodeAvailability::Active => None,
             NodeAvailability::Pause => Some("paused"),
@@ -303,8 +296,7 @@ pub(super) fn check_node(node: &Node) -> Result<(), String> {
     if !node.is_ready() || node.departure() == Departure::Shutdown {
         return Err(format!("node {host} is not ready"));
     }
-    let has = node.feature_level();
-    if has < level::VOLUMES {
+    if node.is_too_old() {
         return Err(format!(
             "node {host} is too old to move volumes: upgrade its swarmd"
         ));

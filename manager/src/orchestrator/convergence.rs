@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use swarm_proto::defaults::UPDATE_MONITOR;
-use swarm_proto::level::{PULL_POLICY, SERVING};
 use swarm_proto::replace::same_container;
 use swarm_proto::task_model::fills_slot;
 use swarm_proto::time::{since_epoch, span};
@@ -27,11 +26,10 @@ use super::view::{created_at, is_live, is_serving, ran_for};
 /// machine maintains the history; the update only marks the replaced revision if it did not converge,
 /// or ran once. Its tasks, which show that, may be gone by the time of a rollback.
 pub(crate) fn history_mark(state: &State, old: &Service, now: Duration) -> Vec<ServiceRevision> {
-    let level = state.feature_level();
     let mark = ServiceRevision {
         number: old.revision.max(1),
-        unconverged: level >= PULL_POLICY && !has_converged(state, old, now),
-        runs_once: level >= SERVING && !old.is_job() && runs_once(state, old),
+        unconverged: !has_converged(state, old, now),
+        runs_once: !old.is_job() && runs_once(state, old),
         ..ServiceRevision::default()
     };
     Vec::from_iter((mark.unconverged || mark.runs_once).then_some(mark))

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use swarm_proto::Shared;
-use swarm_proto::data::{Backing, DirectoryRule};
+use swarm_proto::data::Backing;
 use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::replace::{same_container, same_host_ports};
 use swarm_proto::task_model::Kind;
@@ -38,20 +38,18 @@ pub(crate) fn may_overlap(service: &Service, task: &Task) -> bool {
     let mut specs = task.spec.as_deref().into_iter().chain(service.task_spec());
     task.kind() != Kind::Job
         && !specs.any(is_exclusive)
-        && task
-            .written_mounts()
-            .all(|mount| is_private(task, mount, service.directory_rule()))
+        && task.written_mounts().all(|mount| is_private(task, mount))
 }
 
 /// Whether `mount` has neither the slot's data nor any that a task on another node could write to.
-fn is_private(task: &Task, mount: &Mount, rule: DirectoryRule) -> bool {
+fn is_private(task: &Task, mount: &Mount) -> bool {
     match mount.r#type() {
         MountType::Bind => {
             let facts = task.mount_facts();
             !mount.shared
                 && mount.consistency() != MountConsistency::Exclusive
                 && [Backing::Local, Backing::Other].contains(&Backing::reported(facts, mount))
-                && !rule.holds(mount, facts)
+                && !mount.is_data_directory(facts)
         }
         _ => mount.depends_on(Input::Task),
     }

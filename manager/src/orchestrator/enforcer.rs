@@ -3,7 +3,6 @@
 //! A node loses its tasks when it is drained, down, removed or shutting down, has left, or no
 //! longer meets the service's constraints. A task also leaves when its volume moves to another node.
 
-use swarm_proto::level;
 use swarm_proto::v1::{
     Node, NodeAvailability, Placement, RestartCondition, Service, ServiceSpec, Task, TaskState,
 };
@@ -115,7 +114,6 @@ pub(crate) fn is_stranded(state: &State, task: &Task, constraints: &[Constraint]
             .node(&task.node_id)
             .is_some_and(|node| is_lost(node) && could_stay(node))
         && !blocks_volume_move(state, task)
-        && state.feature_level() >= level::OUTAGES
 }
 
 /// Whether the task is assigned to a node that it must leave.

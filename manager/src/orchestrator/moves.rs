@@ -4,7 +4,6 @@
 //! A task itself never moves: its slot gets a new task, as in an update and with the same
 //! parallelism and failure action.
 
-use swarm_proto::level;
 use swarm_proto::task_model::Phase;
 use swarm_proto::v1::Task;
 
@@ -106,7 +105,6 @@ pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
         };
         let is_abandoned = sidelined
             && task.phase() == Phase::Stranded
-            && state.feature_level() >= level::FAILOVER
             && node.is_some_and(|node| pass.has_waited(node, ABANDON_AFTER));
         if task.is_sidelined() != sidelined || is_abandoned {
             pass.decision.push(vec![changed(task, |task| {

@@ -383,8 +383,9 @@ mod tests {
         };
         let mut task = ended(TaskState::Rejected, 1, 3);
         assert_eq!(after(&policy, &task), Next::Never);
-        Arc::make_mut(&mut task).status.as_mut().unwrap().err =
-            "cannot pull a@sha256:0: no reachable node has the image: push it".to_owned();
+        let status = Arc::make_mut(&mut task).status.as_mut().unwrap();
+        status.reason.get_or_insert_default().diagnosis =
+            Some(Cause::PushedImageUnavailable.into());
         let (delay, restarts) = (RESTART_DELAY, 3);
         assert_eq!(after(&policy, &task), Next::After { delay, restarts });
     }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use swarm_proto::actions::update;
-use swarm_proto::level::DEPLOYMENTS;
 use swarm_proto::privileges::check_allowed;
 use swarm_proto::replace::concerns_tasks;
 use swarm_proto::time::timestamp;
@@ -19,8 +18,8 @@ use swarm_store::{State, files_of};
 use super::convergence::{history_mark, runs_once};
 use crate::certificates::secret_named;
 use crate::images;
+use crate::migrations::first_start;
 use crate::volumes::handover::successors;
-use crate::volumes::overlap;
 
 /// Why a service cannot return to an earlier version.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,7 +62,6 @@ pub(crate) fn restore(
         });
     }
     let mut restored = Service {
-        protects_mounts: overlap::protects(state, Some(service), &spec),
         spec: Some(spec),
         revision: service.revision + 1,
         // Omit the spec history from the transaction: the state machine maintains it.
@@ -71,6 +69,8 @@ pub(crate) fn restore(
         history: history_mark(state, service, now),
         ..service.clone()
     };
+    first_start::settle(state, &mut restored)
+        .map_err(|refusal| Obstacle::Refused(refusal.to_string()))?;
     mark(
         state,
         Some(service),
@@ -105,7 +105,7 @@ pub(crate) fn mark(
     if specs.is_none_or(|(old, new)| concerns_tasks(old, new)) {
         // Whether the replaced version was dormant says nothing about this one.
         new.restored_revision = 0;
-        if (ran_once || runs_once(state, new)) && state.feature_level() >= DEPLOYMENTS {
+        if ran_once || runs_once(state, new) {
             new.restored_revision = new.revision;
         }
     }

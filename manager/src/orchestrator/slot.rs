@@ -12,6 +12,7 @@ mod versions;
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::Shared;
 use swarm_proto::actions::{create, update};
 use swarm_proto::blocker::Blocker;
 use swarm_proto::bug_injection::Bug;
@@ -21,7 +22,6 @@ use swarm_proto::v1::{
     Cause, CreateTasks, Diagnosis, Endpoint, NewTask, Reason, RestartPolicy, Service, StoreAction,
     Task, TaskState, TaskStatus, UpdateOrder, store_action,
 };
-use swarm_proto::{Shared, level};
 use swarm_store::State;
 
 pub(crate) use self::outcome::{Slot, SlotKey};
@@ -356,8 +356,7 @@ impl<'a> Pass<'a> {
     fn refresh(&self, task: &Task) -> Option<StoreAction> {
         let has_old_policy = task.run == 0
             && task.desired_state() == TaskState::Running
-            && task.policy() != self.policy
-            && self.state.feature_level() >= level::OUTAGES;
+            && task.policy() != self.policy;
         let is_stranded = task.phase().is_stranded();
         (is_stranded || has_old_policy).then(|| {
             changed(task, |task| {

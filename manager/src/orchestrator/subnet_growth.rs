@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::actions::update;
-use swarm_proto::level;
 use swarm_proto::network::is_ipv6;
-use swarm_proto::v1::{Network, Node, SubnetState, Transaction};
+use swarm_proto::v1::{Network, SubnetState, Transaction};
 use swarm_store::{Event, State};
 
 use crate::leader::{ActionGroup, Feed, LoopContext};
@@ -25,7 +24,7 @@ fn decide(state: &State, network: &Network) -> Option<ActionGroup> {
     });
     let (used, all) = is_from_pool.then(|| state.ipv4_usage(&network.id))?;
     // Do not add a subnet while any agent is too old to give its containers a route to it.
-    if used * 100 < all * GROWS_AT || state.node_older_than(level::NETWORKS).is_some() {
+    if used * 100 < all * GROWS_AT || state.check_no_node_is_too_old().is_err() {
         return None;
     }
     let mut larger = network.clone();
@@ -47,7 +46,6 @@ fn all(state: &State) -> BTreeSet<String> {
 /// Adds to `due` the networks to check after an event: those that may now need another subnet, or
 /// may now be able to get one.
 fn note(due: &mut BTreeSet<String>, state: &State, event: &Event) {
-    let level = |node: &Node| node.description.as_ref().map(|known| known.feature_level);
     match event {
         Event::Task {
             old,
@@ -62,14 +60,7 @@ fn note(due: &mut BTreeSet<String>, state: &State, event: &Event) {
             due.extend(vips.map(|vip| vip.network_id.clone()));
         }
         Event::Network { old: Some(_), .. } => *due = all(state),
-        Event::Node {
-            old: Some(old),
-            new,
-        } if level(old).is_some_and(|had| had < level::NETWORKS)
-            && level(old) != new.as_deref().and_then(level) =>
-        {
-            *due = all(state)
-        }
+        Event::Node { old: Some(old), .. } if old.is_too_old() => *due = all(state),
         _ => {}
     }
 }

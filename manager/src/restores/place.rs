@@ -3,10 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_proto::level;
 use swarm_proto::v1::{
-    ClusterVolume, CopyState, DataCopy, Node, NodeAvailability, VolumeBinding, VolumeDetails,
-    VolumeMove, VolumeScope, WantedData,
+    ClusterVolume, Node, NodeAvailability, VolumeDetails, VolumeMove, VolumeScope, WantedData,
 };
 use swarm_store::State;
 
@@ -84,7 +82,7 @@ pub(super) fn place(
     let default = default.ok_or(NoNode::NameTaken)?;
     let taken = nodes_with(state, volumes);
     let suitable = possible.iter().filter(|node| {
-        node.feature_level() >= level::VOLUMES
+        !node.is_too_old()
             && !taken.contains(node.id.as_str())
             && reservations.check(&followers, &node.id).is_ok()
     });
@@ -98,40 +96,6 @@ pub(super) fn place(
         None if wanted.must_run || own.is_some() => Err(NoNode::CannotRun),
         None => Ok(default.id.clone()),
     }
-}
-
-/// Answers `PlaceVolume`, with which earlier clients choose a node. Their `preferred` one is that of the
-/// copy, if they use one.
-pub(crate) fn for_lost(
-    state: &State,
-    lost: &ClusterVolume,
-    preferred: &str,
-    now: Duration,
-) -> Option<String> {
-    let superseded = lost.superseded.iter().map(|it| &it.node_id);
-    let mut holders = superseded.chain(lost.standby_copies.iter().map(|it| &it.node_id));
-    // Such a client promotes a task's standbys together, and then asks about each.
-    let mut named = state.volumes_named(lost.name());
-    let is_promoted =
-        named.any(|it| it.node_id == preferred && it.ancestry().includes(&lost.id, 0));
-    let state_of_source = if is_promoted || holders.any(|it| it == preferred) {
-        CopyState::Superseded
-    } else {
-        CopyState::Backup
-    };
-    let wanted = WantedData {
-        name: lost.name().to_owned(),
-        source: Some(DataCopy {
-            state: state_of_source.into(),
-            node_id: preferred.to_owned(),
-            ..DataCopy::default()
-        }),
-        slots: lost.bindings.iter().map(VolumeBinding::claimed).collect(),
-        instead_of: lost.id.clone(),
-        must_run: true,
-        ..WantedData::default()
-    };
-    place(state, &wanted, preferred, now).ok()
 }
 
 /// Returns the record of the volume that the data stands in for, or one that describes the data.
@@ -218,15 +182,26 @@ fn linked<'a>(
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::{NodeAvailability, NodeState};
+    use swarm_proto::v1::{CopyState, DataCopy, NodeAvailability, NodeState};
 
     use super::*;
     use crate::test_cluster::TestCluster;
 
-    /// Restores a volume of n0 as a client of n1 would, and returns its new node.
+    /// Restores a volume of n0 from a backup, and returns its new node.
     fn restore(world: &mut TestCluster, name: &str) -> String {
         let id = format!("{name}@n0");
-        let node = for_lost(world.state(), &world.volume(&id), "n1", world.now).unwrap();
+        let lost = world.volume(&id);
+        let mut source = DataCopy::default();
+        source.set_state(CopyState::Backup);
+        let wanted = WantedData {
+            name: name.to_owned(),
+            source: Some(source),
+            instead_of: lost.id.clone(),
+            slots: lost.bindings.iter().map(|it| it.claimed()).collect(),
+            must_run: true,
+            ..WantedData::default()
+        };
+        let node = place(world.state(), &wanted, "n1", world.now).ok().unwrap();
         world.change_volume(&id, |volume| volume.node_id.clone_from(&node));
         node
     }

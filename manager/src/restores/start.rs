@@ -5,7 +5,6 @@ use std::time::Duration;
 use prost::Message as _;
 use swarm_proto::actions::create;
 use swarm_proto::id::random_id;
-use swarm_proto::level;
 use swarm_proto::names::{is_container_name, is_service_name};
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
@@ -157,11 +156,9 @@ fn plan(
             "cannot restore volume {name} on {shown}: that node is not Ready"
         ))
     })?;
-    let is_renamed = !source.is_backup() && !source.name.is_empty() && source.name != name;
-    if is_renamed && node.feature_level() < level::COPIES {
+    if node.is_too_old() {
         return Err(refuse(format!(
-            "the swarmd on {shown} is too old to give {} back to its slots: upgrade it",
-            source.name
+            "cannot restore volume {name} on {shown}: its swarmd is too old, so upgrade it first"
         )));
     }
     // The slot of a global service stays on its host.

@@ -9,7 +9,7 @@ use swarm_proto::v1::{
 use swarm_proto::volume_record::volume_id;
 use swarm_store::testing::{observe, update};
 
-use super::{place, run, start};
+use super::{run, start};
 use crate::volumes::testing::{World, advertise, copy, with};
 use crate::volumes::{assignments, inventory};
 
@@ -254,14 +254,6 @@ fn one_of_two_volumes_that_need_the_same_name_on_a_node_is_refused() {
     let (actions, results) = start::decide(&world.state, &request, NOW).unwrap();
     world.write(actions);
     assert!(results[0].restore.is_some() && results[1].lacks_node);
-}
-
-#[test]
-fn an_earlier_client_is_told_to_leave_a_promoted_standby_on_its_node() {
-    let mut world = after_loss();
-    world.report("n3", [made_from(12)]);
-    let chosen = place::for_lost(&world.state, &world.volume("a"), "n3", NOW);
-    assert_eq!(chosen.as_deref(), Some("n3"));
 }
 
 #[test]

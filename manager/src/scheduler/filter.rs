@@ -117,9 +117,8 @@ impl Needs {
     /// Like [`Self::room`], ignoring the node's state and availability.
     pub(crate) fn room_if_open(&self, info: &NodeInfo, of_service: u32) -> Result<u32, Obstacle> {
         let node = info.node.as_deref().ok_or(Obstacle::Down)?;
-        // A node that has not reported its level counts as level 1.
-        let level = node.feature_level();
-        if level.max(1) < self.level {
+        // A node that has not registered yet fits every task that needs no level.
+        if node.is_too_old() || node.reported_level().unwrap_or(0) < self.level {
             return Err(Obstacle::Old);
         }
         let mut room = u32::MAX;

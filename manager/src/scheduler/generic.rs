@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use swarm_proto::generic_resources::{DEVICES_ALLOWED, names};
+use swarm_proto::privileges;
 use swarm_proto::v1::{Cluster, GenericResource, Node};
-use swarm_proto::{level, privileges};
 
 /// The resources assigned to one task, by kind: comma-separated names, or a count.
 pub(crate) type Given = BTreeMap<String, String>;
@@ -87,11 +87,9 @@ impl InUse {
 }
 
 /// Lets the node add the CDI devices of the named resources in `given`, if the cluster allows GPUs.
-pub(crate) fn allow_devices(cluster: Option<&Cluster>, node: &Node, given: &mut Given) {
+pub(crate) fn allow_devices(cluster: Option<&Cluster>, given: &mut Given) {
     let has_names = given.values().any(|what| names(what).next().is_some());
-    // An older agent would take the entry for a resource.
-    let is_supported = node.feature_level() >= level::PULL_POLICY;
-    if has_names && is_supported && privileges::is_allowed(cluster, "gpus") {
+    if has_names && privileges::is_allowed(cluster, "gpus") {
         given.insert(DEVICES_ALLOWED.to_owned(), String::new());
     }
 }
@@ -140,8 +138,8 @@ mod tests {
     }
 
     #[test]
-    fn devices_need_a_named_resource_the_allowance_and_a_current_agent() {
-        let is_allowed = |what: &str, allowed: &str, feature_level| {
+    fn devices_need_a_named_resource_and_the_allowance() {
+        let is_allowed = |what: &str, allowed: &str| {
             let cluster = Cluster {
                 spec: Some(ClusterSpec {
                     allowed: vec![allowed.to_owned()],
@@ -149,20 +147,12 @@ mod tests {
                 }),
                 ..Cluster::default()
             };
-            let node = Node {
-                description: Some(NodeDescription {
-                    feature_level,
-                    ..NodeDescription::default()
-                }),
-                ..Node::default()
-            };
             let mut given = Given::from([("gpu".to_owned(), what.to_owned())]);
-            allow_devices(Some(&cluster), &node, &mut given);
+            allow_devices(Some(&cluster), &mut given);
             given.contains_key(DEVICES_ALLOWED)
         };
-        assert!(is_allowed("a,b", "gpus", level::LEVEL));
-        assert!(!is_allowed("2", "gpus", level::LEVEL));
-        assert!(!is_allowed("a", "device", level::LEVEL));
-        assert!(!is_allowed("a", "gpus", 10));
+        assert!(is_allowed("a,b", "gpus"));
+        assert!(!is_allowed("2", "gpus"));
+        assert!(!is_allowed("a", "device"));
     }
 }

@@ -475,6 +475,7 @@ fn group_key(task: &Task) -> GroupKey {
 
 #[cfg(test)]
 mod tests {
+    use swarm_proto::v1::{Cause, Reason};
     use swarm_proto::v1::{TaskStatus, Version};
     use swarm_store::testing::{create, node, report, service, task, transaction};
 
@@ -482,12 +483,15 @@ mod tests {
 
     #[test]
     fn one_rejection_for_a_missing_plugin_makes_a_node_the_last_choice() {
-        let failures = |err: &str| {
+        let failures = |cause: Cause| {
             let mut scheduler = Scheduler::default();
             scheduler.note_failure(&Task {
                 status: Some(TaskStatus {
                     state: TaskState::Rejected.into(),
-                    err: err.to_owned(),
+                    reason: Some(Reason {
+                        diagnosis: Some(cause.into()),
+                        ..Reason::default()
+                    }),
                     ..TaskStatus::default()
                 }),
                 ..Task::default()
@@ -495,9 +499,8 @@ mod tests {
             let counts = scheduler.services.values().map(|one| one.failures.len());
             counts.sum::<usize>()
         };
-        let missing = r#"create data: error looking up volume plugin nas: plugin "nas" not found"#;
-        assert_eq!(failures(missing), FAILURES_MAX as usize);
-        assert_eq!(failures("no such image"), 1);
+        assert_eq!(failures(Cause::VolumePluginMissing), FAILURES_MAX as usize);
+        assert_eq!(failures(Cause::ImageNotFound), 1);
     }
 
     #[test]

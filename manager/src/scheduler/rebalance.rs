@@ -9,14 +9,13 @@ use std::time::Duration;
 use swarm_proto::ServiceId;
 use swarm_proto::actions::update;
 use swarm_proto::defaults::USAGE_INTERVAL;
-use swarm_proto::level::OWNERSHIP;
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{
     Mount, MountType, Move, Service, SkippedService, StoreAction, Task, UpdateOrder, UpdateState,
     VolumeScope,
 };
 use swarm_proto::volumes::UNMOUNTED_VOLUME;
-use swarm_store::{State, is_older_than};
+use swarm_store::State;
 use tokio::time::Instant;
 
 use super::filter::Needs;
@@ -84,11 +83,11 @@ fn hidden_data(state: &State, task: &Task) -> Option<String> {
     if let Some(reason) = reason.filter(|reason| reason.code == UNMOUNTED_VOLUME) {
         return Some(reason.message.clone());
     }
-    let node = state.node(&task.node_id)?.description.as_ref()?;
-    is_older_than(node, OWNERSHIP).then(|| {
+    let node = state.node(&task.node_id)?;
+    node.is_too_old().then(|| {
         format!(
             "node {} cannot report whether the image has a VOLUME without a mount: upgrade its swarmd",
-            node.hostname
+            node.hostname()
         )
     })
 }

@@ -13,7 +13,6 @@ pub(crate) mod vacancies;
 
 use std::sync::Arc;
 
-use swarm_proto::level;
 use swarm_proto::v1::{Cause, ClaimedSlot, ClusterVolume, Node, Task, TaskState, VolumeMove};
 use swarm_store::State;
 
@@ -241,15 +240,6 @@ impl<'a> Affinities<'a> {
             }
         }
         let node = self.state.node(home(first));
-        let kept = volumes.iter().find(|it| task.kept_path(it).is_some());
-        if let Some(kept) = kept
-            && node.is_some_and(|it| it.is_ready() && it.feature_level() < level::KEPT_DATA)
-        {
-            let (name, host) = (kept.name(), &first.hostname);
-            let problem = format!("{host} is too old to mount volume {name}");
-            let advice = ": upgrade its swarmd";
-            return Err(Unplaced::new(Cause::Other, "", &problem, advice));
-        }
         if let Some(other) = volumes.iter().find(|one| home(one) != home(first)) {
             let pair = [first, other].map(|it| (it.name(), &*it.hostname));
             return Err(reunion::split(
@@ -286,7 +276,7 @@ impl Holder<'_> {
         let advice = match self.volumes.iter().min_by_key(|it| !it.is_directory()) {
             None => {
                 return noting(format!(
-                    "`swarm node rm --force {host}` abandons those volumes"
+                    "`swarm node rm --force {host}` abandons those volumes; a bind mount that all nodes share needs `consistency=shared`"
                 ));
             }
             Some(volume) if volume.is_directory() && is_lost(self.node) => {

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use swarm_proto::level::STANDBYS;
 use swarm_proto::standby::{LABEL, StandbySetting, setting};
 use swarm_proto::v1::{
     ClusterVolume, Node, NodeAvailability, Standby, StandbyCopy, StoreAction, Task, VolumeScope,
@@ -21,7 +20,7 @@ const NO_NODE: &str = "no other node can keep it; join or activate one that meet
 
 /// Returns the transactions that bring the records up to date.
 pub(super) fn decide(state: &State) -> Vec<Vec<StoreAction>> {
-    if state.allows(STANDBYS).is_err() || state.is_rehearsal() || state.is_gathering() {
+    if state.is_rehearsal() || state.is_gathering() {
         return Vec::new();
     }
     let mut planner = Planner {
@@ -181,7 +180,7 @@ impl Planner<'_> {
         members: &[&ClusterVolume],
     ) -> Result<String, String> {
         let state = self.state;
-        if source.feature_level() < STANDBYS {
+        if source.is_too_old() {
             return Err(format!(
                 "node {} is too old; upgrade its swarmd",
                 source.hostname()
@@ -214,7 +213,7 @@ impl Planner<'_> {
             node.id != source.id
                 && (node.is_ready() || is_assigned(node))
                 && node.availability() != NodeAvailability::Drain
-                && node.feature_level() >= STANDBYS
+                && (!node.is_too_old() || is_assigned(node))
                 && namesakes(node).iter().all(|it| it.bindings.is_empty())
                 && match &allowed[..] {
                     // The constraints have gone with the service.

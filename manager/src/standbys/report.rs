@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use prost::Message as _;
-use swarm_proto::level::STANDBYS;
 use swarm_proto::v1::{
     ClusterVolume, Node, StandbyCopy, StandbyReport, StandbyReportResponse, StoreAction,
 };
@@ -22,13 +21,12 @@ const COPIES_MAX: usize = 16;
 /// Returns the transactions for the report of `node`, and the response.
 ///
 /// # Errors
-/// Fails if a manager is too old, or the endpoint is too large.
+/// Fails if the endpoint is too large.
 pub(crate) fn decide(
     state: &State,
     node: &Node,
     report: &StandbyReport,
 ) -> Result<(Vec<Vec<StoreAction>>, StandbyReportResponse), Status> {
-    state.allows(STANDBYS).map_err(Status::unimplemented)?;
     if report
         .endpoint
         .iter()

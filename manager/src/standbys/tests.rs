@@ -221,7 +221,6 @@ fn a_bound_directory_does_not_stop_the_planning_after_a_restore() {
             target: "/db".to_owned(),
             ..Mount::default()
         });
-        db.binds_directories = true;
         db
     });
     world.write([create(ClusterVolume {

@@ -117,17 +117,7 @@ impl TestCluster {
         let mut tasks = self.tasks(service);
         tasks.retain(|task| is_live(task) && task.state() == TaskState::Pending);
         assert_eq!(tasks.len(), 1, "{tasks:?}");
-        let mut task = tasks.remove(0);
-        // Beside an older manager only the message is stored, and it must give the same cause.
-        let reason = task.status.as_mut().and_then(|it| it.reason.as_mut());
-        if let Some(typed) = reason.and_then(|it| it.diagnosis.take()) {
-            let derived = task.diagnosis();
-            assert_eq!(
-                (typed.cause, typed.subject),
-                (derived.cause, derived.subject)
-            );
-        }
-        task.status.unwrap().err
+        tasks.remove(0).status.unwrap().err
     }
 }
 

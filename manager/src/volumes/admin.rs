@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::actions::update;
-use swarm_proto::level;
+use swarm_proto::confirmation;
 use swarm_proto::names::is_service_name;
 use swarm_proto::v1::{
     AdoptVolumeRequest, ClaimedSlot, ClusterVolume, SlotClaim, StoreAction, TaskState,
@@ -91,7 +91,6 @@ pub(crate) fn adopt_restored(
         }
     }
     check_not_moving(state, target)?;
-    let chosen_in = state.allows(level::BACKUPS).is_ok().then(|| state.epoch());
     let mut to = target.clone();
     to.created_beside.clear();
     to.displaced = false;
@@ -102,7 +101,8 @@ pub(crate) fn adopt_restored(
         bindings::add(state, &mut to, slot.clone());
     }
     for binding in to.bindings.iter_mut().filter(|it| is_chosen(&it.claimed())) {
-        (binding.chosen_in, binding.disputed) = (chosen_in, false);
+        binding.chosen_in = Some(state.epoch());
+        binding.disputed = false;
     }
     let points = claim.as_of.as_ref().zip(state.cluster());
     if points.is_some_and(|(at, cluster)| !cluster.has_seen(at)) {
@@ -161,9 +161,8 @@ fn release_other_volumes(
             }
         }
         let is_left = from.bindings.is_empty() && !known.bindings.is_empty();
-        from.displaced |= (is_left || from.former_slots != known.former_slots)
-            && !known.is_directory()
-            && state.allows(level::RESTORES).is_ok();
+        from.displaced |=
+            (is_left || from.former_slots != known.former_slots) && !known.is_directory();
         if known.is_directory() {
             for slot in contested_slots(state, known, target).filter(is_given_up) {
                 from.displaced = true;
@@ -296,9 +295,7 @@ pub(crate) fn forget(
     state: &State,
     wanted: &VolumeRef,
 ) -> Result<(Vec<StoreAction>, Vec<VolumeBinding>), Status> {
-    let known = lookup::resolve(state, wanted, "--node", |one| {
-        !record::is_available(state, one)
-    })?;
+    let known = to_forget(state, wanted)?;
     check_not_moving(state, known)?;
     let mut volume = known.clone();
     let released = std::mem::take(&mut volume.bindings);
@@ -315,6 +312,27 @@ pub(crate) fn forget(
         .into_iter()
         .chain(kept::release_with(state, &[known]));
     Ok((actions.collect(), released))
+}
+
+fn to_forget<'a>(state: &'a State, wanted: &VolumeRef) -> Result<&'a ClusterVolume, Status> {
+    lookup::resolve(state, wanted, "--node", |one| {
+        !record::is_available(state, one)
+    })
+}
+
+/// Fails unless the volume that [`forget`] gives up has one of these fingerprints, or there are none.
+pub(crate) fn check_confirmed(
+    state: &State,
+    wanted: &VolumeRef,
+    confirmed: &[String],
+) -> Result<(), Status> {
+    let volume = to_forget(state, wanted)?;
+    let node = state.node(&volume.node_id).map(|node| &**node);
+    if confirmed.is_empty() || confirmed.contains(&confirmation::of_volume(volume, node)) {
+        Ok(())
+    } else {
+        Err(confirmation::outdated(&format!("volume {}", volume.name())))
+    }
 }
 
 /// Returns the actions that give up a node's volumes. They fit into one transaction, so with very
@@ -460,6 +478,17 @@ mod tests {
         world.write(adopt(&world.state, &request).unwrap().actions);
         assert!(world.volume("a").is_bound_to("db", 1));
         assert_eq!(world.volume("b").bindings[0].chosen_in, Some(0));
+    }
+
+    #[test]
+    fn a_confirmation_to_forget_a_volume_holds_once() {
+        let mut world = World::with_database();
+        let node = world.state.node("n1").map(|node| &**node);
+        let confirmed = [confirmation::of_volume(&world.volume("a"), node)];
+        check_confirmed(&world.state, &data_on(""), &confirmed).unwrap();
+        world.write(forget(&world.state, &data_on("")).unwrap().0);
+        let error = check_confirmed(&world.state, &data_on(""), &confirmed).unwrap_err();
+        assert!(error.message().contains("data has changed"), "{error}");
     }
 
     #[test]

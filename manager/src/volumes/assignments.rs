@@ -3,15 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::v1::{
-    AssignedImage, AssignedPromotion, AssignedStandby, AssignedVolume, ClusterVolume, MovedVolume,
-    Node, PromotedCopy, PullPolicy, RestorePhase, Service, VolumeAssignments, VolumeCopy,
-    VolumeDetails, VolumeMove, VolumeScope, WantedData,
+    AssignedImage, AssignedPromotion, AssignedStandby, AssignedVolume, ClusterVolume, MountType,
+    MovedVolume, Node, PromotedCopy, PullPolicy, RestorePhase, Service, VolumeAssignments,
+    VolumeCopy, VolumeDetails, VolumeMove, VolumeScope, WantedData,
 };
 use swarm_proto::volume_record::RECOVERY;
 use swarm_store::{Event, State};
 
 use super::{claims, record, uses};
 use crate::scheduler::volume_affinity::{mounts_volume, next_task};
+
+/// Maximum number of digits of a slot's number in a volume's name.
+const SLOT_DIGITS_MAX: usize = 10;
 
 /// Returns the node's assignments. They include the records of the volumes in `staged_ids`.
 pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeAssignments {
@@ -32,12 +35,17 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
         .collect();
     let signer = claims::current(state);
     let volumes = volumes.into_values().filter_map(|volume| {
+        let is_unclaimed = volume.bindings.is_empty() && volume.node_id == node_id;
+        let reserved_for = match reservation(state, volume, node_id) {
+            "" if is_unclaimed => future_user(state, volume).map_or("", Service::name),
+            reserved_for => reserved_for,
+        };
         let assigned = AssignedVolume {
             id: volume.id.clone(),
             node_id: volume.node_id.clone(),
             hostname: record::hostname(state, volume).to_owned(),
             generation: volume.generation,
-            reserved_for: reservation(state, volume, node_id).to_owned(),
+            reserved_for: reserved_for.to_owned(),
             claim: signer
                 .filter(|_| volume.node_id == node_id)
                 .and_then(|it| claims::signed(it, volume)),
@@ -197,6 +205,44 @@ fn reservation<'a>(state: &'a State, volume: &'a ClusterVolume, node_id: &str) -
     }
 }
 
+/// Returns a service that will mount the volume, although none of its slots has one of that name
+/// yet. A scheduled job before its first run is an example.
+fn future_user<'a>(state: &'a State, volume: &ClusterVolume) -> Option<&'a Service> {
+    let slots = possible_slots(volume.name());
+    state.services().map(|service| &**service).find(|service| {
+        let is_mounted_by = |slot: &u64| mounts_volume(state, &next_task(service, *slot), volume);
+        let mut bound = state.volumes_of_service(service.name());
+        volume_names(service).any(|name| name == volume.name() || is_template(name))
+            && bound.all(|it| it.name() != volume.name())
+            && slots.iter().any(is_mounted_by)
+    })
+}
+
+/// Returns the slots for which a template may expand to `name`. Other digits may precede and follow
+/// a slot's number, so every sequence of digits counts.
+fn possible_slots(name: &str) -> BTreeSet<u64> {
+    let mut slots = BTreeSet::from([1]);
+    for digits in name.split(|it: char| !it.is_ascii_digit()) {
+        for start in 0..digits.len() {
+            let ends = (start + 1..=digits.len()).take(SLOT_DIGITS_MAX);
+            slots.extend(ends.filter_map(|end| digits[start..end].parse::<u64>().ok()));
+        }
+    }
+    slots
+}
+
+fn is_template(name: &str) -> bool {
+    name.contains("{{")
+}
+
+/// Returns the names of the volumes in the service's spec. Templates are not expanded.
+fn volume_names(service: &Service) -> impl Iterator<Item = &str> {
+    let mounts = service.container().into_iter().flat_map(|it| &it.mounts);
+    mounts
+        .filter(|mount| mount.r#type() == MountType::Volume)
+        .map(|mount| mount.source.as_str())
+}
+
 /// Whether the volume's slots have gone on with other data.
 fn is_displaced(state: &State, volume: &ClusterVolume) -> bool {
     let mut others = state.volumes_named(volume.name());
@@ -271,9 +317,18 @@ fn ends(moving: &VolumeMove) -> [&str; 2] {
 pub(crate) fn affected_nodes<'a>(state: &'a State, events: &'a [Event]) -> BTreeSet<&'a str> {
     let mut nodes = BTreeSet::new();
     let mut volumes = Vec::new();
+    // A volume without slots may be reserved by its name.
+    let mut names = BTreeSet::new();
     for event in events {
         match event {
-            Event::ClusterVolume { old, new } => volumes.extend(old.iter().chain(new)),
+            Event::ClusterVolume { old, new } => {
+                volumes.extend(old.iter().chain(new));
+                let [before, after] = [old, new].map(|it| Some(&it.as_ref()?.bindings));
+                if before != after {
+                    let bound = old.iter().chain(new).filter(|it| !it.bindings.is_empty());
+                    names.extend(bound.map(|it| it.name()));
+                }
+            }
             Event::Cluster { old, new } => {
                 // Claims are signed with the root's key.
                 let [old, new] = [old, new].map(|it| Some(&it.as_ref()?.root_ca.as_ref()?.digest));
@@ -290,6 +345,7 @@ pub(crate) fn affected_nodes<'a>(state: &'a State, events: &'a [Event]) -> BTree
             Event::Service { old, new } => {
                 let service = new.as_ref().or(old.as_ref()).into_iter();
                 volumes.extend(service.flat_map(|one| state.volumes_of_service(one.name())));
+                names.extend(old.iter().chain(new).flat_map(|it| volume_names(it)));
             }
             Event::Node {
                 old: Some(old),
@@ -307,6 +363,19 @@ pub(crate) fn affected_nodes<'a>(state: &'a State, events: &'a [Event]) -> BTree
             _ => {}
         }
     }
+    let named: Vec<_> = if names.iter().any(|name| is_template(name)) {
+        state.volumes_after("").collect()
+    } else {
+        names
+            .iter()
+            .flat_map(|name| state.volumes_named(name))
+            .collect()
+    };
+    volumes.extend(
+        named
+            .into_iter()
+            .filter(|volume| volume.bindings.is_empty()),
+    );
     for volume in volumes {
         nodes.insert(&volume.node_id);
         nodes.extend(volume.standby_nodes());
@@ -323,10 +392,10 @@ pub(crate) fn affected_nodes<'a>(state: &'a State, events: &'a [Event]) -> BTree
 #[cfg(test)]
 mod tests {
     use swarm_proto::v1::{MovePhase, NodeState, ObjectKind};
-    use swarm_store::testing::{observe, remove};
+    use swarm_store::testing::{create, observe, remove};
 
     use super::*;
-    use crate::volumes::testing::{World, copy};
+    use crate::volumes::testing::{World, copy, service};
 
     #[test]
     fn a_volume_is_reserved_while_a_service_with_a_bound_slot_exists() {
@@ -340,6 +409,22 @@ mod tests {
         assert_eq!(of(&world.state, "n1", &[]).volumes[0].reserved_for, "");
         let events = world.state.changes_since(&before);
         assert_eq!(affected_nodes(&world.state, &events), ["n1"].into());
+    }
+
+    #[test]
+    fn a_volume_is_reserved_for_a_slot_whose_number_is_next_to_other_digits() {
+        for (source, name, reserved_for) in [
+            ("{{.Service.Name}}{{.Task.Slot}}", "pg162", "pg16"),
+            ("data{{.Task.Slot}}0", "data20", "pg16"),
+            ("v1{{.Task.Slot}}5", "v1125", "pg16"),
+            ("{{.Service.Name}}{{.Task.Slot}}", "pg172", ""),
+        ] {
+            let mut world = World::new();
+            world.write([create(service("pg16", source))]);
+            world.report("n1", [copy("a", name)]);
+            let assigned = of(&world.state, "n1", &[]).volumes.remove(0);
+            assert_eq!(assigned.reserved_for, reserved_for, "{name}");
+        }
     }
 
     #[test]

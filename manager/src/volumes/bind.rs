@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use swarm_proto::blocker::Blocker;
 use swarm_proto::directories::record_name;
-use swarm_proto::level;
 use swarm_proto::task_model::is_live;
 use swarm_proto::template::Input;
 use swarm_proto::v1::{
@@ -85,11 +84,10 @@ impl Bind {
             .filter(|volume| is_undefined(mount, volume) && may_mount(task, mount, volume));
         let first = known.next()?;
         let own = known.find(|it| it.is_bound_to(task.service_name(), task.slot));
-        let is_supported = node.feature_level() >= level::KEPT_DATA && self.copy.is_none();
         own.unwrap_or(first)
             .details
             .as_ref()
-            .filter(|_| is_supported)
+            .filter(|_| self.copy.is_none())
     }
 
     /// See `BindVolumeResponse::is_recent`.

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use prost::Message as _;
 use swarm_identity::proof;
 use swarm_proto::data_choice::{self, Evidence, Source, Verdict};
-use swarm_proto::level;
 use swarm_proto::v1::{
     ClaimedSlot, Cluster, ClusterVolume, HistoryPoint, SlotClaim, StoreAction, TaskState,
     VolumeBinding, VolumeScope,
@@ -34,10 +33,8 @@ pub(super) fn signed(cluster: &Cluster, volume: &ClusterVolume) -> Option<SlotCl
     Some(claim)
 }
 
-/// Returns the cluster, if all its managers can store what claims lead to.
 pub(super) fn current(state: &State) -> Option<&Cluster> {
-    let cluster = state.cluster().map(|cluster| &**cluster);
-    cluster.filter(|_| state.allows(level::BACKUPS).is_ok())
+    state.cluster().map(|cluster| &**cluster)
 }
 
 fn statement(volume: &ClusterVolume, claim: &SlotClaim) -> Vec<u8> {

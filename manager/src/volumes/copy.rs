@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use prost::Message as _;
 use prost_types::Timestamp;
 use swarm_proto::id::is_id;
-use swarm_proto::level::RESTORES;
 use swarm_proto::lineage::{ANCESTORS_MAX, EPOCHS_MAX};
 use swarm_proto::names::is_container_name;
 use swarm_proto::v1::{
@@ -256,7 +255,7 @@ impl ReportedCopy {
     ) {
         let listed = volume.superseded.iter().find(|old| old.node_id == node.id);
         let stored = listed.and_then(|old| old.size_bytes);
-        let serial = self.serial.filter(|_| state.allows(RESTORES).is_ok());
+        let serial = self.serial;
         let copy = SupersededCopy {
             serial,
             last_used_at: serial.and(self.details.last_used_at),

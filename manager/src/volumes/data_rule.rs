@@ -1,10 +1,7 @@
-//! Brings services under the rule for data when they are deployed, and describes the data that a
-//! service does not keep.
+//! Describes the data that ties a service to its node, and the data that it does not keep.
 
-use swarm_proto::data::{Backing, DirectoryRule};
-use swarm_proto::v1::{ImageVolumeKind, Mount, MountType, Service, ServiceSpec, Task};
-use swarm_proto::volumes::UNMOUNTED_VOLUME;
-use swarm_proto::{image_volumes, level};
+use swarm_proto::image_volumes;
+use swarm_proto::v1::{ImageVolumeKind, Mount, Service, ServiceSpec, Task};
 use swarm_store::State;
 
 use super::{bindings, kept, uses};
@@ -31,31 +28,11 @@ fn tasks<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a
     state.tasks_of_service(&service.id).map(|it| &**it)
 }
 
-/// Returns `Service::binds_directories` for a service that gets `spec`. One that had a bind mount in
-/// 0.4.0 may rely on failing over.
-pub(crate) fn binds_directories(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> bool {
-    let has_any = |spec: &ServiceSpec| mounts(spec).any(Mount::may_be_local_directory);
-    old.is_some_and(|old| old.binds_directories)
-        || (has_any(spec)
-            && old.is_none_or(|old| !old.specs().any(has_any))
-            && state.feature_level() >= level::DATA)
-}
-
-/// Returns `Service::keeps_data` for a service that is deployed with `spec`.
-pub(crate) fn keeps_data(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> bool {
-    let may_matter = |mount: &Mount| match mount.r#type() {
-        MountType::Bind => mount.may_be_local_directory() && binds_directories(state, old, spec),
-        _ => mount.may_name_data(),
-    };
-    old.is_some_and(|old| old.keeps_data)
-        || (mounts(spec).any(may_matter) && state.feature_level() >= level::KEPT_DATA)
-}
-
 /// Whether the task's slot has local data.
 fn has_data(state: &State, task: &Task) -> bool {
     let mut directories = task.directories();
     kept::of_slot(state, task).next().is_some()
-        || directories.any(|it| DirectoryRule::All.holds(it, task.mount_facts()))
+        || directories.any(|it| it.is_data_directory(task.mount_facts()))
 }
 
 /// Whether a task has written to a `VOLUME` that only its replacement would keep, because it started
@@ -69,28 +46,9 @@ pub(crate) fn has_unkept_data(state: &State, service: &Service) -> bool {
     })
 }
 
-/// Describes a `VOLUME` beside a slot's data that its node is too old to keep.
-fn on_older_node(state: &State, service: &Service) -> Option<Risk> {
-    let node = tasks(state, service).find_map(|task| {
-        let node = state.node(&task.node_id)?;
-        let is_concerned = node.feature_level() < level::KEPT_DATA
-            && is_live(task)
-            && task.reason()?.code == UNMOUNTED_VOLUME
-            && has_data(state, task);
-        is_concerned.then_some(node)
-    })?;
-    let host = node.hostname();
-    Some(Risk {
-        text: format!(
-            "its image has a VOLUME without a mount, and on {host} the data there does not outlive the task"
-        ),
-        remedy: format!("to keep it, upgrade {host}, and then deploy the service again"),
-    })
-}
-
 /// Says what a deployment changes about the data that a service keeps. `state` has the `old` service.
 pub(crate) fn announce(state: &State, old: Option<&Service>, new: &Service) -> Option<String> {
-    if !new.keeps_data || new.is_job() {
+    if new.is_job() {
         return None;
     }
     let facts = new.mount_facts(tasks(state, new));
@@ -98,73 +56,32 @@ pub(crate) fn announce(state: &State, old: Option<&Service>, new: &Service) -> O
         old.is_some_and(|old| {
             let mut earlier = old.spec.iter().flat_map(mounts);
             let facts = old.mount_facts(tasks(state, old));
-            earlier.any(|it| it.has_source(&mount.source) && old.directory_rule().holds(it, facts))
+            earlier.any(|it| it.has_source(&mount.source) && it.is_data_directory(facts))
         })
     };
     let all = || new.spec.iter().flat_map(mounts);
-    let held = all().filter(|it| new.directory_rule().holds(it, facts) && !was_held(it));
+    let held = all().filter(|it| it.is_data_directory(facts) && !was_held(it));
     let paths = Vec::from_iter(held.map(|it| it.source.as_str())).join(", ");
-    if !paths.is_empty() && uses::slot_count(new).is_some() {
-        let doubt = match facts {
-            Some(_) => "",
-            None => ", if that is a local directory",
-        };
-        return Some(format!(
-            "it now stays on its node, because it has data in the bind mount {paths:.500}{doubt}: to let it fail over {SHARED}"
-        ));
-    }
-    let had_data = |old: &Service| {
-        let mut earlier = old.spec.iter().flat_map(mounts);
-        !old.keeps_data && earlier.any(|it| it.is_data(Backing::Unknown))
-    };
-    let is_kept = on_older_node(state, new).is_none();
-    (is_kept && old.is_some_and(had_data)).then(|| {
-        "it now keeps all its data, including that in a VOLUME of its image without a mount"
-            .to_owned()
-    })
-}
-
-/// Describes the directories that a replica of an earlier release would leave behind if it moved to
-/// another node, unless it cannot move.
-#[must_use]
-pub fn left_behind(state: &State, service: &Service) -> Option<Risk> {
-    let rule = service.directory_rule();
-    if rule == DirectoryRule::All || uses::slot_count(service)? == 0 {
+    if paths.is_empty() || uses::slot_count(new).is_none() {
         return None;
     }
-    let mounts = service.local_directories(tasks(state, service));
-    if mounts.is_empty() {
-        return None;
-    }
-    let task = next_task(service, 1);
-    let may_run_on = uses::may_run_on(&task);
-    let stays = state.nodes().filter(|it| may_run_on(it)).count() < 2
-        || matches!(affinity(state, &task), Affinity::Node(holder) if !holder.volumes.is_empty());
-    let paths = Vec::from_iter(mounts.iter().map(|it| it.source.as_str())).join(", ");
-    let keep = match rule {
-        DirectoryRule::None => {
-            "to keep it on its node, add a constraint such as `node.hostname==NODE`".to_owned()
-        }
-        _ => format!("to keep it on its node, {}", deploy_again(state, service)),
+    let doubt = match facts {
+        Some(_) => "",
+        None => ", if that is a local directory",
     };
-    (!stays).then(|| Risk {
-        text: format!(
-            "a task that moves to another node leaves behind the data of the bind mount {paths:.500}"
-        ),
-        remedy: format!("{keep}; {SHARED}"),
-    })
+    Some(format!(
+        "it now stays on its node, because it has data in the bind mount {paths:.500}{doubt}: to let it fail over {SHARED}"
+    ))
 }
 
 /// Describes what the service's tasks have written to a `VOLUME` that it does not keep.
 #[must_use]
 pub fn unkept_volumes(state: &State, service: &Service) -> Option<Risk> {
     let mut live = tasks(state, service).filter(|it| is_live(it));
-    let lost = live.find_map(|it| Some((it, image_volumes::loss(it.written_volumes())?)));
-    let Some((task, text)) = lost else {
-        return on_older_node(state, service);
-    };
+    let (task, text) =
+        live.find_map(|it| Some((it, image_volumes::loss(it.written_volumes())?)))?;
     let remedy = if has_unkept_data(state, service) {
-        format!("to keep it, {}", deploy_again(state, service))
+        format!("to keep it, {}", deploy_again(service))
     } else {
         mount_remedy(state, task)
     };
@@ -218,7 +135,7 @@ pub(crate) fn discarded_volumes(state: &State, service: &Service) -> Option<Risk
         Some(cover.is_none() && !is_kept)
     };
     let mut live = tasks(state, service).filter(|it| is_live(it));
-    let risk = live.find_map(|task| {
+    live.find_map(|task| {
         let written = task.written_volumes();
         let lost = written.filter(|it| is_lost(&it.path, it.kind()) == Some(true));
         let risk = image_volumes::loss(lost).map(|text| Risk {
@@ -226,18 +143,13 @@ pub(crate) fn discarded_volumes(state: &State, service: &Service) -> Option<Risk
             remedy: mount_remedy(state, task),
         });
         risk.or_else(|| stranded_files(state, service, task))
-    });
-    risk.or_else(|| on_older_node(state, service))
+    })
 }
 
-/// Says how a service of an earlier release comes under the rule.
-pub(crate) fn deploy_again(state: &State, service: &Service) -> String {
+/// Says how to replace the tasks that have [unkept data](has_unkept_data).
+pub(crate) fn deploy_again(service: &Service) -> String {
     let name = service.name();
-    if state.feature_level() >= level::KEPT_DATA {
-        format!("deploy it again, or run `swarm service update {name}`")
-    } else {
-        "upgrade all managers, and then deploy it again".to_owned()
-    }
+    format!("deploy it again, or run `swarm service update {name}`")
 }
 
 #[cfg(test)]

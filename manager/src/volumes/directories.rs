@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 
 use swarm_proto::actions::create;
-use swarm_proto::data::DirectoryRule;
 use swarm_proto::directories::record_name;
-use swarm_proto::template::Input;
 use swarm_proto::v1::{
     ClusterVolume, Node, SlotClaim, StoreAction, Task, VolumeCopy, VolumeDetails,
 };
@@ -174,44 +172,60 @@ impl Reported {
     }
 }
 
-/// Returns new records for the directories that these tasks use without one, if they hold a slot by
-/// the given rule.
-pub(crate) fn unrecorded<'a>(
-    state: &State,
-    tasks: impl Iterator<Item = (&'a Task, DirectoryRule)>,
-) -> Vec<ClusterVolume> {
-    let mut new = BTreeMap::new();
-    for (task, rule) in tasks.filter(|it| is_live(it.0)) {
-        let node = state.node(&task.node_id);
-        let Some((node, facts)) = node.zip(task.mount_facts()) else {
+/// Returns the paths of the task's data directories; none until its node has reported its mounts.
+fn reported_paths<'a>(task: &'a Task, node: &'a Node) -> impl Iterator<Item = String> + 'a {
+    let facts = task.mount_facts();
+    task.written_mounts()
+        .filter(move |it| facts.is_some() && it.is_data_directory(facts))
+        .filter_map(|it| task.volume_name_on(it, node))
+}
+
+/// Whether the task's slot is bound to each data directory that its node has reported.
+pub(crate) fn are_bound(state: &State, task: &Task) -> bool {
+    let slot = bindings::of(task);
+    state.node(&task.node_id).is_some_and(|node| {
+        let mut paths = reported_paths(task, node);
+        paths.all(|path| bindings::bound(state, &path, &slot, &node.id).is_some())
+    })
+}
+
+/// Returns the records, new or changed, that bind these tasks' slots to the directories that they use.
+pub(crate) fn bind<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> Vec<ClusterVolume> {
+    let mut records = BTreeMap::new();
+    for task in tasks.filter(|it| is_live(it)) {
+        let Some(node) = state.node(&task.node_id) else {
             continue;
         };
-        let mounts = task
-            .written_mounts()
-            .filter(|it| rule.holds(it, Some(facts)) && !it.depends_on(Input::Task));
-        for path in mounts.filter_map(|it| task.volume_name_on(it, node)) {
+        for path in reported_paths(task, node) {
             let slot = bindings::of(task);
             if bindings::bound(state, &path, &slot, &node.id).is_none()
                 && let Ok(record) = record_for(state, node, task, &path, false)
-                && state.volume(&record.id).is_none()
             {
-                let record = new.entry((&node.id, path)).or_insert(record);
+                let record = records.entry((&node.id, path)).or_insert(record);
                 bindings::add(state, record, slot);
                 hostnames::keep(state, task, record, false);
             }
         }
     }
-    new.into_values().collect()
+    records.into_values().collect()
 }
 
-/// Records where a removed service of an earlier release had its directories, so that the service that
-/// replaces it finds them.
+/// Returns new records for the directories that these tasks use without one.
+pub(crate) fn unrecorded<'a>(
+    state: &State,
+    tasks: impl Iterator<Item = &'a Task>,
+) -> Vec<ClusterVolume> {
+    let mut records = bind(state, tasks);
+    records.retain(|it| state.volume(&it.id).is_none());
+    records
+}
+
+/// Records the directories of a removed service that the migration has not reached, so that the service
+/// that replaces it finds them.
 pub(crate) fn of_removed(state: &State, service_id: &str) -> Vec<StoreAction> {
-    let tasks = state
-        .tasks_of_service(service_id)
-        .filter(|it| it.directory_rule() != DirectoryRule::All && is_ready(state, &it.node_id))
-        .map(|it| (&**it, DirectoryRule::All));
-    unrecorded(state, tasks).into_iter().map(create).collect()
+    let tasks = state.tasks_of_service(service_id).map(|it| &**it);
+    let unbound = tasks.filter(|it| !it.binds_directories && is_ready(state, &it.node_id));
+    unrecorded(state, unbound).into_iter().map(create).collect()
 }
 
 #[cfg(test)]

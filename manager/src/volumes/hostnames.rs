@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use swarm_proto::actions::update;
 use swarm_proto::hostnames::is_default;
-use swarm_proto::level;
 use swarm_proto::v1::{ClusterVolume, Service, StoreAction, Task, TaskState, VolumeScope};
 use swarm_store::State;
 
@@ -44,14 +43,14 @@ fn applies(task: &Task, volume: &ClusterVolume) -> bool {
 }
 
 /// Records the hostname of a task that mounts `volume`. Returns the update that gives it to the task,
-/// unless its node is too old to take one.
+/// if the task `takes_one`: a running task keeps its own.
 pub(super) fn keep(
     state: &State,
     task: &Task,
     volume: &mut ClusterVolume,
     takes_one: bool,
 ) -> Option<StoreAction> {
-    if !applies(task, volume) || state.feature_level() < level::DATA {
+    if !applies(task, volume) {
         return None;
     }
     let own = task.default_hostname();
@@ -231,7 +230,7 @@ pub(super) fn learn(state: &State, volume: &mut ClusterVolume, copy: &ReportedCo
         _ if volume.slot_hostnames.is_empty() => claimed.unwrap_or(&copy.restored_hostnames),
         _ => return,
     };
-    if !stored.is_empty() && state.feature_level() >= level::DATA {
+    if !stored.is_empty() {
         volume.slot_hostnames = valid(stored);
     }
 }
@@ -260,12 +259,11 @@ mod tests {
     use swarm_store::testing::{create, remove};
 
     use super::*;
-    use crate::volumes::testing::{World, advertise, copy, service, task};
+    use crate::volumes::testing::{World, copy, service, task};
 
     #[test]
     fn a_service_that_starts_at_the_same_time_as_the_former_one_can_inherit_its_hostname() {
         let mut world = World::new();
-        world.write(["n1", "n2", "n3"].map(|it| advertise(it, level::DATA)));
         for name in ["old", "new"] {
             let service = service(name, "data");
             let first = task(&format!("{name}1"), &service, 1, "n1");

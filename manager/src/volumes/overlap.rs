@@ -1,10 +1,6 @@
 //! Decides whether a `start-first` update may run two writers on a slot's data, and warns about it.
 
-use std::collections::BTreeSet;
-
-use swarm_proto::data::DirectoryRule;
 use swarm_proto::image_volumes::cover;
-use swarm_proto::level;
 use swarm_proto::template::Input;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
@@ -61,28 +57,6 @@ fn exposed(service: &Service) -> impl Iterator<Item = &Mount> {
     spec.flat_map(mounts).filter(|mount| mount.is_written())
 }
 
-/// Returns `Service::protects_mounts` for a service that gets `spec`. A service of an earlier
-/// release remains unprotected until it has nothing left to decide, or exposes further data.
-pub(crate) fn protects(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> bool {
-    fn exposure(spec: &ServiceSpec) -> BTreeSet<(usize, &str)> {
-        let orders = (0..)
-            .zip(starts_first(spec))
-            .filter(|(_, overlaps)| *overlaps);
-        let undecided = || mounts(spec).filter(|mount| mount.is_undecided());
-        orders
-            .flat_map(|(order, _)| undecided().map(move |mount| (order, &*mount.source)))
-            .collect()
-    }
-    let before = old
-        .and_then(|old| old.spec.as_ref())
-        .map(exposure)
-        .unwrap_or_default();
-    let after = exposure(spec);
-    let has_chosen = !after.is_subset(&before) || (after.is_empty() && !before.is_empty());
-    old.is_some_and(|old| old.protects_mounts)
-        || (has_chosen && state.feature_level() >= level::OUTAGES)
-}
-
 pub(crate) fn protection(state: &State, service: &Service) -> Protection {
     if written_kept_path(state, service).is_some() {
         return Protection::StopFirst;
@@ -91,7 +65,7 @@ pub(crate) fn protection(state: &State, service: &Service) -> Protection {
     for mount in exposed(service) {
         match mount.consistency() {
             MountConsistency::Exclusive => return Protection::StopFirst,
-            MountConsistency::Default if service.protects_mounts => match mount.r#type() {
+            MountConsistency::Default => match mount.r#type() {
                 MountType::Bind => protection = Protection::DependsOnNode,
                 _ if is_data(state, service, mount) => return Protection::StopFirst,
                 _ => {}
@@ -106,20 +80,16 @@ fn is_data(state: &State, service: &Service, mount: &Mount) -> bool {
     mount.is_data(backing(state, service, mount))
 }
 
-/// Whether the task's node has found that this bind mount allows only one writer.
-pub(crate) fn has_one_writer(task: &Task, mount: &Mount) -> bool {
-    match task.directory_rule() {
-        DirectoryRule::All => {
-            mount.is_undecided() && DirectoryRule::All.holds(mount, task.mount_facts())
-        }
-        _ => task.bound_volume() == Some(&mount.target),
-    }
+/// Whether the task has a bind mount that allows only one writer.
+pub(crate) fn has_one_writer(task: &Task) -> bool {
+    task.written_mounts()
+        .any(|mount| mount.is_undecided() && mount.is_data_directory(task.mount_facts()))
 }
 
 /// Returns a `VOLUME` with data that the old and the new task of a `start-first` update would share.
 /// No mount option allows that, so it has one writer.
 fn written_kept_path<'a>(state: &'a State, service: &Service) -> Option<&'a str> {
-    let spec = service.spec.as_ref().filter(|_| service.keeps_data)?;
+    let spec = service.spec.as_ref()?;
     if !starts_first(spec).contains(&true) {
         return None;
     }
@@ -144,33 +114,7 @@ fn copied_path<'a>(state: &'a State, service: &Service) -> Option<&'a str> {
 
 /// Returns an undecided mount with data that a `start-first` update would give two writers.
 fn at_risk<'a>(state: &State, service: &'a Service) -> Option<&'a Mount> {
-    exposed(service)
-        .filter(|mount| mount.is_undecided())
-        .find(|mount| {
-            if mount.r#type() == MountType::Bind && service.directory_rule() != DirectoryRule::All {
-                let mut tasks = state.tasks_of_service(&service.id);
-                tasks.any(|task| has_one_writer(task, mount))
-            } else {
-                is_data(state, service, mount)
-            }
-        })
-}
-
-/// The remedy for [`unprotected`].
-pub const CHOICE: &str = "set the update and rollback order to stop-first, or add the mount option `consistency=exclusive`; if two tasks may write there at once, add `consistency=overlap`";
-
-/// Describes how the updates of a service from an earlier release endanger its data, if they do.
-#[must_use]
-pub fn unprotected(state: &State, service: &Service) -> Option<String> {
-    let mount = (!service.protects_mounts).then(|| at_risk(state, service))??;
-    (protection(state, service) == Protection::None).then(|| two_writers(mount))
-}
-
-fn two_writers(mount: &Mount) -> String {
-    format!(
-        "in a start-first update, the old and the new task both write to {}, which can corrupt a database",
-        mount.source
-    )
+    exposed(service).find(|mount| mount.is_undecided() && is_data(state, service, mount))
 }
 
 /// Returns the undecided mounts that several replicas may write to at once.
@@ -208,9 +152,7 @@ pub(crate) fn warnings(state: &State, service: &Service) -> Vec<String> {
         )
     };
     let order = match at_risk(state, service) {
-        Some(mount) if service.protects_mounts => Some(stops_first(&mount.source, "add")),
-        Some(mount) => (protection(state, service) == Protection::None)
-            .then(|| format!("{}: {CHOICE}", two_writers(mount))),
+        Some(mount) => Some(stops_first(&mount.source, "add")),
         None => written_kept_path(state, service)
             .map(|path| stops_first(path, "mount a named volume there with")),
     };

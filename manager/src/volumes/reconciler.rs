@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_proto::level;
-use swarm_proto::v1::{ClusterVolume, Node, StoreAction, Task, TaskState, VolumeBinding};
+use swarm_proto::v1::{
+    ClusterVolume, Mount, Node, ServiceSpec, StoreAction, Task, TaskState, VolumeBinding,
+};
 use swarm_store::{Event, State};
 
 use super::{bindings, claims, directories, hostnames, kept, record};
@@ -52,7 +53,7 @@ pub(crate) async fn keep_decided(
 fn is_relevant(event: &Event) -> bool {
     match event {
         Event::Node { old, new } => {
-            let seen = |node: &Arc<Node>| (node.role, node.feature_level(), node.is_ready());
+            let seen = |node: &Arc<Node>| node.is_ready();
             old.as_ref().map(seen) != new.as_ref().map(seen)
         }
         Event::Task { old, new } => {
@@ -66,8 +67,7 @@ fn is_relevant(event: &Event) -> bool {
             old: Some(old),
             new,
         } => {
-            new.iter()
-                .all(|new| new.revision != old.revision || new.keeps_data != old.keeps_data)
+            new.iter().all(|new| new.revision != old.revision)
                 && old.container().is_some_and(|it| !it.mounts.is_empty())
         }
         Event::ClusterVolume { old, new } => {
@@ -121,10 +121,12 @@ fn bind_waiting(state: &State) -> Vec<StoreAction> {
         .collect()
 }
 
+fn has_directories(spec: &ServiceSpec) -> bool {
+    let mut mounts = spec.task.iter().flat_map(|task| task.mounts());
+    mounts.any(Mount::may_be_local_directory)
+}
+
 pub(super) fn decide(state: &State) -> Vec<StoreAction> {
-    if state.feature_level() < level::DATA {
-        return Vec::new();
-    }
     let awaited = bind_waiting(state);
     if !awaited.is_empty() {
         return awaited;
@@ -136,12 +138,12 @@ pub(super) fn decide(state: &State) -> Vec<StoreAction> {
     let known = state
         .volumes_after("")
         .filter(|it| it.is_directory() || hostnames::is_incomplete(it));
-    let services = state.services().filter(|it| it.binds_directories);
-    let tasks = services.flat_map(|service| {
-        let tasks = state.tasks_of_service(&service.id);
-        let tasks = tasks.filter(|it| record::is_ready(state, &it.node_id));
-        tasks.map(|it| (&**it, service.directory_rule()))
-    });
+    let tasks = state
+        .services()
+        .filter(|it| it.specs().any(has_directories))
+        .flat_map(|it| state.tasks_of_service(&it.id))
+        .filter(|it| it.binds_directories && record::is_ready(state, &it.node_id))
+        .map(|it| &**it);
     let all = known
         .map(|it| ClusterVolume::clone(it))
         .chain(directories::unrecorded(state, tasks));

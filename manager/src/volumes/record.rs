@@ -1,7 +1,6 @@
 //! Store actions for volume records, and queries about a record's node and owners.
 
 use prost::Message as _;
-use swarm_proto::level;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{ClusterVolume, Node, Rights, StoreAction, VolumeAccess};
 use swarm_store::State;
@@ -15,14 +14,7 @@ pub(crate) const MOVE_CUT_OFF: &str = "the cluster was recovered or restored: st
 
 /// Returns the action that stores `new`, or `None` if the state already has it. An update is
 /// conditional on the version in `new`.
-pub(crate) fn save(state: &State, mut new: ClusterVolume) -> Option<StoreAction> {
-    let newer = new
-        .details
-        .as_mut()
-        .filter(|it| it.ancestry.is_some() || it.import.is_some());
-    if let Some(details) = newer.filter(|_| state.allows(level::BACKUPS).is_err()) {
-        (details.ancestry, details.import) = (None, None);
-    }
+pub(crate) fn save(state: &State, new: ClusterVolume) -> Option<StoreAction> {
     let action = match state.volume(&new.id) {
         Some(old) if **old == new => return None,
         Some(_) => Action::Update(new.into()),

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::actions::update;
-use swarm_proto::level;
 use swarm_proto::v1::{ClusterVolume, Node, StoreAction, VolumeReport};
 use swarm_store::State;
 use tonic::Status;
@@ -138,7 +137,6 @@ impl Report {
                         }
                     }
                     if known.is_none_or(|it| it.epoch < state.epoch())
-                        && state.feature_level() >= level::KEPT_DATA
                         && let Some(claim) = &copy.claim
                     {
                         volume.restore_kept_paths(claim);

@@ -8,7 +8,7 @@ use crate::scheduler::constraint::Constraint;
 use crate::scheduler::platform_fits;
 
 /// Returns the number of the service's slots, or `None` if it has one on each node.
-pub(super) fn slot_count(service: &Service) -> Option<u64> {
+pub(crate) fn slot_count(service: &Service) -> Option<u64> {
     match service.mode() {
         service_mode::Mode::Global(_) | service_mode::Mode::GlobalJob(_) => None,
         service_mode::Mode::Replicated(mode) => Some(mode.replicas.unwrap_or(1)),

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use swarm_proto::standby;
 use swarm_proto::task_model::is_wanted;
 use swarm_proto::template::Input;
 use swarm_proto::time::since_epoch;
@@ -12,8 +13,7 @@ use swarm_proto::v1::{
     VolumeScope,
 };
 use swarm_proto::volume_record::is_built_in;
-use swarm_proto::{level, standby};
-use swarm_store::{State, is_older_than};
+use swarm_store::State;
 
 use super::{assignments, bindings, hostnames, options, record, uses};
 use crate::scheduler::volume_affinity::copies::is_lasting;
@@ -376,12 +376,11 @@ impl Copies<'_> {
     }
 }
 
-/// Whether the node accepts new tasks, and reports its volumes.
+/// Whether the node accepts new tasks.
 fn takes_tasks(state: &State, node: &Node) -> bool {
-    let mut described = node.description.iter();
     record::is_ready(state, &node.id)
         && node.availability() == NodeAvailability::Active
-        && !described.any(|known| is_older_than(known, level::VOLUMES))
+        && !node.is_too_old()
 }
 
 /// Returns the lines that tell an operator which volumes the services of a restored cluster wait

@@ -9,9 +9,9 @@ use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{Rejection, StoreAction, Transaction, store_action};
 
 use crate::draft::Draft;
-use crate::kinds;
 use crate::rejection::reject;
 use crate::state::{Applied, State};
+use crate::{kinds, migrations};
 
 impl State {
     /// Returns the state after `transaction`, committed at `index`.
@@ -29,7 +29,8 @@ impl State {
                 ),
             ));
         }
-        let state = self.after_rejection(index, transaction);
+        let mut state = self.after_rejection(index, transaction);
+        migrations::raise(&mut state, transaction.level);
         let mut draft = Draft::new(state, index, transaction.proposed_at);
         if Bug::AllocatedInMemory.enabled() && transaction.term > self.term {
             draft.state.ipam.release_all_addresses();
@@ -43,12 +44,13 @@ impl State {
         Ok(draft.finish())
     }
 
-    /// Returns the state after a rejected transaction. Only the index, term and feature level move.
+    /// Returns the state after a rejected transaction. No object changes.
     #[must_use]
     pub fn after_rejection(&self, index: u64, transaction: &Transaction) -> Self {
         let mut next = self.at_index(index);
         next.term = next.term.max(transaction.term);
-        next.level = next.level.max(transaction.level);
+        let level = migrations::level_after_rejection(transaction.level);
+        next.level = next.level.max(level);
         next
     }
 }

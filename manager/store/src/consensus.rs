@@ -62,8 +62,8 @@ pub enum ProposeError {
         limit: usize,
     },
     /// A manager's swarmd is too old to apply the transaction. Nothing was changed.
-    #[error("{0}")]
-    TooNew(String),
+    #[error(transparent)]
+    TooNew(swarm_proto::level::UpgradeNeeded),
     /// This manager is stopping.
     #[error("the manager is stopping")]
     Stopping,

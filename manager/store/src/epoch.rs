@@ -9,18 +9,18 @@
 use std::time::Duration;
 
 use prost_types::Timestamp;
-use swarm_proto::actions::create;
 use swarm_proto::defaults::AWAITED;
-use swarm_proto::level;
+use swarm_proto::level::LEVEL;
 use swarm_proto::lineage::ENTRIES_PER_SECOND;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
     Cluster, ClusterVolume, ManagerStatus, Node, NodeRole, NodeState, Object, Rejection, Task,
-    TaskState, Transaction,
+    TaskState,
 };
 
 use crate::draft::{Draft, Kind as _};
 use crate::index::add_to_index;
+use crate::migrations::{self, old_rules};
 use crate::objects::{AnyObject, stored};
 use crate::rejection::reject;
 use crate::state::State;
@@ -69,7 +69,6 @@ impl State {
                 draft.delete::<Task>(&task.id);
             }
         }
-        draft.state.level = self.level.max(level::RESTORES);
         draft.finish().state
     }
 
@@ -100,41 +99,27 @@ impl State {
         let epoch = (now.as_secs() * ENTRIES_PER_SECOND).max(self.index + ENTRIES_PER_SECOND);
         let at = Timestamp::from(std::time::UNIX_EPOCH + now);
         let mut draft = Draft::new(self.at_index(epoch), epoch, Some(at));
-        // A former manager of an earlier release could not store the lineage when it is promoted again.
-        let has_lineage = self.allows(level::BACKUPS).is_ok()
-            || self.nodes().all(|node| node.id != founder.id && gone(node));
-        let needed = if has_lineage {
-            level::BACKUPS
-        } else {
-            level::OPERATIONS
-        };
-        draft.state.level = self.level.max(needed);
+        // The only manager runs this release.
+        migrations::raise(&mut draft.state, LEVEL);
+        let cluster = draft.state.cluster().unwrap_or(cluster).clone();
         draft.put(Cluster {
             meta: draft.updated_meta(&cluster.meta),
             epoch,
-            earlier_epochs: if has_lineage {
-                cluster.epochs_until(self.index)
-            } else {
-                Vec::new()
-            },
+            earlier_epochs: cluster.epochs_until(self.index),
             gathering: false,
             // All earlier Raft IDs are below `epoch`, the new log index, so none is reused.
             next_raft_id: epoch + 1,
-            ..Cluster::clone(cluster)
+            ..Cluster::clone(&cluster)
         });
         for node in self.nodes().filter(|node| node.id != founder.id) {
             if gone(node) {
-                if node.hostname() == founder.hostname() && !node.volumes_recorded {
-                    self.move_volume_affinity(&mut draft, node, founder);
-                }
+                old_rules::move_volume_affinity(&mut draft, node, founder);
                 Node::remove(&mut draft, &node.id, 0)?;
             } else {
                 awaiting_reconnect(node, NodeRole::Worker).update(&mut draft)?;
             }
         }
-        if self.allows(level::COPIES).is_ok() {
-            Self::doubt_standbys(&mut draft);
-        }
+        Self::doubt_standbys(&mut draft);
         if self.node(&founder.id).is_none() {
             founder.clone().create(&mut draft)?;
         }
@@ -167,25 +152,6 @@ impl State {
                 copy.unconfirmed = true;
             }
             draft.put(volume);
-            draft.state.level = draft.state.level.max(level::COPIES);
-        }
-    }
-
-    /// Moves the tasks that use volumes from a removed node to the node that replaces it on the
-    /// same host, so that their replacements are scheduled where the volumes are. Only a node
-    /// without volume records needs this: a recorded volume is recognized by its identity.
-    fn move_volume_affinity(&self, draft: &mut Draft, old: &Node, new: &Node) {
-        for task in self
-            .tasks()
-            .filter(|task| task.node_id == old.id && task.slot != 0)
-        {
-            if task.container().is_some_and(level::has_volumes) {
-                draft.put(Task {
-                    meta: draft.updated_meta(&task.meta),
-                    node_id: new.id.clone(),
-                    ..Task::clone(task)
-                });
-            }
         }
     }
 
@@ -195,16 +161,11 @@ impl State {
     /// # Errors
     /// Fails without changes if its name or one of its addresses is already in use.
     pub fn adopt(&mut self, object: Object, name: &str) -> Result<(), String> {
-        let needed = level::to_apply(&Transaction {
-            actions: vec![create(object.clone())],
-            ..Transaction::default()
-        });
         let object = stored(object).ok_or("the object's kind is unknown")?;
         if self.id_of(object.kind(), name).is_some() {
             return Err("its name is already in use".to_owned());
         }
         let mut next = self.clone();
-        next.level = next.level.max(needed);
         if let AnyObject::Task(task) = &object {
             add_to_index(
                 next.service_index(task),

@@ -42,6 +42,10 @@ pub fn transactions(mut data: &[u8]) {
         let Ok(transaction) = Transaction::decode_length_delimited(&mut data) else {
             break;
         };
+        // A manager stops before it applies such an entry.
+        if transaction.level > swarm_proto::level::LEVEL {
+            break;
+        }
         state = match state.apply(index, &transaction) {
             Ok(applied) => {
                 let versions = applied.events.iter().filter_map(|event| event.after());

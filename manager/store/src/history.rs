@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use prost_types::Timestamp;
-use swarm_proto::v1::{Author, Service, ServiceSpec, Task, TaskSpec};
+use swarm_proto::v1::{Author, Service, ServiceSpec, Task, TaskAccess, TaskSpec};
 
 use crate::objects::Event;
 use crate::state::State;
@@ -35,6 +35,7 @@ pub(crate) struct RetainedChange {
     pub state: Option<Arc<State>>,
     pub at: Option<Timestamp>,
     pub author: Option<Arc<Author>>,
+    pub access: Option<Arc<TaskAccess>>,
     /// The result of [`footprint`].
     pub bytes: usize,
 }

@@ -35,7 +35,7 @@ use crate::rejection::reject;
 use crate::state::State;
 
 macro_rules! rules {
-    ($($Kind:ident($Id:ident) $one:ident $many:ident since $level:literal,)*) => {
+    ($($Kind:ident($Id:ident) $one:ident $many:ident,)*) => {
         impl AnyObject {
             /// Restores the object into `state` from a snapshot, or describes the inconsistency.
             pub(crate) fn restore(self, state: &mut State) -> Result<(), String> {

@@ -16,6 +16,8 @@ pub mod fuzzing;
 mod history;
 mod index;
 mod kinds;
+mod level;
+mod migrations;
 mod objects;
 mod ports;
 mod rehearsal;
@@ -26,13 +28,12 @@ pub mod state;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-mod unversioned;
 
 pub use consensus::{Consensus, Leadership, Member, MembershipError, ProposeError, ReadError};
 pub use kinds::{ResolveError, files_of, uses};
 pub use objects::{AnyObject, Event};
 pub use snapshot::{DecodeError, PIECE_MAX, split};
-pub use state::{Applied, State, is_older_than};
+pub use state::{Applied, State};
 pub use store::{Change, ChangeHold, Store, Watch, WatchError};
 pub use swarm_proto::v1::{ObjectKind, Rejection};
 

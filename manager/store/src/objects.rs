@@ -31,7 +31,7 @@ pub(crate) trait Table: Clone {
 }
 
 macro_rules! objects {
-    ($($Kind:ident($Id:ident) $one:ident $many:ident since $level:literal,)*) => {
+    ($($Kind:ident($Id:ident) $one:ident $many:ident,)*) => {
         /// The objects of the cluster, by kind and identifier.
         #[derive(Clone, Debug, Default, PartialEq)]
         pub(crate) struct Objects {

@@ -4,7 +4,6 @@
 //! rebuilds the indexes and free addresses, and checks that nothing is allocated twice.
 
 mod encoder;
-mod numeric_cursors;
 
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
@@ -22,15 +21,13 @@ use self::encoder::{Encoder, Item};
 use crate::allocator::Waiter;
 use crate::index::add_to_index;
 use crate::kinds;
+use crate::migrations::numeric_cursors;
 use crate::objects::{AnyObject, stored};
 use crate::state::State;
 
 /// The snapshot format version. Increment it if an older reader would misread the records. Changes
 /// that only add fields or records raise the feature level instead.
 const FORMAT: u32 = 3;
-/// The snapshot format of the first release, and the last that stores allocation cursors as numbers
-/// ([`numeric_cursors`]). Format 1 differs only in that every task stores its own copy of its spec.
-const UNVERSIONED_FORMAT: u32 = 2;
 /// Target size in bytes of a piece (a chunk of whole records). A piece ends as soon as it reaches
 /// this size.
 const PIECE: usize = 256 << 10;
@@ -83,15 +80,8 @@ impl State {
     /// Encodes the state incrementally, in chunks of whole records, so that the full encoding
     /// (hundreds of megabytes for a million tasks) is never in memory. Takes 1 to 2 µs per object.
     pub fn pieces(&self) -> impl Iterator<Item = Vec<u8>> + Send + '_ {
-        // Use a format that every manager can read, because the leader sends its stored snapshot
-        // to followers unchanged.
-        let format = if self.has_unversioned_manager() {
-            UNVERSIONED_FORMAT
-        } else {
-            FORMAT
-        };
-        let mut encoder = Encoder::new(format);
-        let mut items = self.items(format);
+        let mut encoder = Encoder::default();
+        let mut items = self.items();
         let mut ended = false;
         std::iter::from_fn(move || {
             while encoder.bytes.len() < PIECE && !ended {
@@ -108,9 +98,9 @@ impl State {
     }
 
     /// Returns all items of the snapshot in order, except the end marker.
-    fn items(&self, format: u32) -> impl Iterator<Item = Item> + Send {
+    fn items(&self) -> impl Iterator<Item = Item> + Send {
         let header = SnapshotHeader {
-            format,
+            format: FORMAT,
             index: self.index,
             term: self.term,
             turns: self.ipam.next_turn(),
@@ -448,7 +438,7 @@ fn records(mut piece: &[u8], format: u32) -> Result<Vec<Record>, DecodeError> {
 fn read_record(record: &[u8], format: u32) -> Result<Record, DecodeError> {
     use snapshot_record::Record as Read;
     let malformed = |error: prost::DecodeError| DecodeError::Damaged(error.to_string());
-    if format <= UNVERSIONED_FORMAT
+    if format <= numeric_cursors::LAST_FORMAT
         && let Some(cursors) = numeric_cursors::decode(record).map_err(malformed)?
     {
         return Ok(Record::Cursors(cursors));

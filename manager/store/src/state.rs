@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
-use swarm_proto::level::LEVEL;
 use swarm_proto::settings::NetworkNames;
-use swarm_proto::v1::{Node, NodeDescription, NodeRole, ObjectKind};
+use swarm_proto::v1::ObjectKind;
 use swarm_proto::{DataCopyId, KINDS, NetworkId, NodeId, ServiceId, TaskId, VolumeId};
 
 use crate::allocator::{Ipam, Slot};
@@ -17,7 +16,7 @@ use crate::ports::Ports;
 pub struct State {
     pub(crate) index: u64,
     pub(crate) term: u64,
-    /// The highest feature level that any transaction has required; 0 counts as 1.
+    /// The cluster's feature level, which only a transaction raises.
     pub(crate) level: u32,
     pub(crate) objects: Objects,
     // The fields below are derived from the objects.
@@ -68,41 +67,6 @@ impl State {
     #[must_use]
     pub fn term(&self) -> u64 {
         self.term
-    }
-
-    /// Checks that all managers support the feature level `needed`.
-    ///
-    /// # Errors
-    /// Fails with a message that names a manager to upgrade.
-    pub fn allows(&self, needed: u32) -> Result<(), String> {
-        if needed <= 1 {
-            return Ok(());
-        }
-        for node in self.nodes() {
-            if let Some(has) = level_of(node).filter(|has| *has < needed) {
-                let description = node.description.as_ref();
-                let name = description.map_or("", |description| description.hostname.as_str());
-                return Err(format!(
-                    "this needs feature level {needed}, and manager {name} ({}) has {has}: upgrade its swarmd first",
-                    node.id
-                ));
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the description of any node that has reported a feature level below `level`.
-    #[must_use]
-    pub fn node_older_than(&self, level: u32) -> Option<&NodeDescription> {
-        let mut described = self.nodes().filter_map(|node| node.description.as_ref());
-        described.find(|known| is_older_than(known, level))
-    }
-
-    /// Returns the lowest feature level among the managers.
-    #[must_use]
-    pub fn feature_level(&self) -> u32 {
-        let levels = self.nodes().filter_map(|node| level_of(node));
-        levels.min().unwrap_or(LEVEL)
     }
 
     /// Returns the state after a log entry at `index` that changes no object.
@@ -181,71 +145,5 @@ impl State {
         } else {
             Err(format!("{address} of {kind} {id} is not free"))
         }
-    }
-}
-
-/// Returns a manager's feature level; `None` for a worker or if the node has not reported one yet.
-fn level_of(node: &Node) -> Option<u32> {
-    reported_level(node.description.as_ref()?).filter(|_| node.role() == NodeRole::Manager)
-}
-
-/// Returns whether the node has reported a feature level below `level`. The first release reports
-/// level 0, which counts as 1. Returns false if the node's agent has not registered yet.
-#[must_use]
-pub fn is_older_than(description: &NodeDescription, level: u32) -> bool {
-    reported_level(description).is_some_and(|has| has < level)
-}
-
-/// Returns a node's feature level (1 for the first release); `None` until its agent has registered.
-fn reported_level(description: &NodeDescription) -> Option<u32> {
-    match description.feature_level {
-        0 => is_unversioned(description).then_some(1),
-        level => Some(level),
-    }
-}
-
-/// Returns whether an agent of the first release wrote the description. A joining node's
-/// placeholder description also has level 0, but has no engine version.
-pub(crate) fn is_unversioned(description: &NodeDescription) -> bool {
-    description.feature_level == 0 && !description.engine_version.is_empty()
-}
-
-#[cfg(test)]
-mod tests {
-    use swarm_proto::v1::{Node, NodeDescription, NodeRole};
-
-    use super::*;
-    use crate::testing::{cluster, create, node, transaction};
-
-    #[test]
-    fn a_feature_level_above_the_oldest_manager_is_not_allowed() {
-        let with = |id: &str, role: NodeRole, level: u32| Node {
-            role: role.into(),
-            description: Some(NodeDescription {
-                hostname: format!("host-{id}"),
-                feature_level: level,
-                ..NodeDescription::default()
-            }),
-            ..node(id, "10.0.0.1")
-        };
-        let state = |manager: u32| {
-            let made = [
-                create(cluster("c")),
-                create(with("n1", NodeRole::Manager, 3)),
-                create(with("n2", NodeRole::Manager, manager)),
-                create(with("n3", NodeRole::Worker, 1)),
-            ];
-            State::default().apply(1, &transaction(made)).unwrap().state
-        };
-        // A newly promoted manager has not reported its level yet.
-        assert_eq!(state(0).feature_level(), 3);
-        let old = state(1);
-        assert_eq!(old.feature_level(), 1);
-        assert!(old.allows(1).is_ok());
-        let refusal = old.allows(2).unwrap_err();
-        assert!(refusal.contains("host-n2") && refusal.contains("upgrade"));
-        let upgraded = state(2);
-        assert_eq!(upgraded.feature_level(), 2);
-        assert!(upgraded.allows(2).is_ok() && upgraded.allows(3).is_err());
     }
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use prost_types::Timestamp;
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::v1::{Author, Rejection, Transaction};
+use swarm_proto::v1::{Author, Rejection, TaskAccess, Transaction};
 use tokio::sync::watch;
 
 use crate::history::{History, RetainedChange, footprint};
@@ -76,6 +76,8 @@ pub struct Change {
     pub at: Option<Timestamp>,
     /// The user who requested the change; `None` for internal changes and for merged entries.
     pub author: Option<Arc<Author>>,
+    /// The access to a task that the entry records. Such an entry has no events.
+    pub access: Option<Arc<TaskAccess>>,
 }
 
 impl Change {
@@ -89,6 +91,7 @@ impl Change {
             state,
             at: None,
             author: None,
+            access: None,
         }
     }
 }
@@ -190,7 +193,7 @@ impl Store {
                 let state = Arc::new(applied.state);
                 let changes = applied.events.len() as u64;
                 self.changes.fetch_add(changes, Ordering::Relaxed);
-                if applied.events.is_empty() {
+                if applied.events.is_empty() && transaction.access.is_none() {
                     self.newest.send_replace(state);
                     return Ok(());
                 }
@@ -201,6 +204,7 @@ impl Store {
                     state: Some(state.clone()),
                     at: transaction.proposed_at,
                     author: transaction.author.clone().map(Arc::new),
+                    access: transaction.access.clone().map(Arc::new),
                 };
                 let mut history = self.history.lock();
                 history.push(change);
@@ -236,7 +240,7 @@ impl Store {
 }
 
 impl Watch {
-    /// Waits for the next change. Skips log entries without events. Cancel safe.
+    /// Waits for the next change. Skips log entries without events or an access. Cancel safe.
     ///
     /// # Errors
     /// Fails if the watcher has lagged or the store was dropped.
@@ -272,6 +276,7 @@ impl Watch {
             state: state.unwrap_or_else(|| self.newest.borrow().clone()),
             at: found.at,
             author: found.author.clone(),
+            access: found.access.clone(),
         };
         history.remove_reader(std::mem::replace(&mut self.after, change.index));
         history.add_reader(self.after);

@@ -179,6 +179,7 @@ pub fn transaction(actions: impl IntoIterator<Item = StoreAction>) -> Transactio
             nanos: 0,
         }),
         proposer: "test".into(),
+        level: swarm_proto::level::LEVEL,
         ..Transaction::default()
     }
 }

@@ -13,6 +13,12 @@ impl Happening {
             || self.name.strip_prefix(wanted).is_some_and(|rest| rest.starts_with('.'))
     }
 
+    /// Whether the event records a user's access to a task, which changes no object.
+    #[must_use]
+    pub fn is_access(&self) -> bool {
+        matches!(self.action.as_str(), "exec" | "attach")
+    }
+
     /// Whether a task's event reports a failure, an error or a warning. Such an event is not routine.
     #[must_use]
     pub fn is_task_problem(&self) -> bool {
@@ -22,6 +28,7 @@ impl Happening {
             "failed" | "rejected" | "orphaned" | "unhealthy" => true,
             // These actions have a detail even when they succeed.
             "complete" | "moving" => false,
+            _ if self.is_access() => false,
             _ => !detail.is_empty() && place != Some(&self.node),
         }
     }

@@ -10,7 +10,7 @@ impl NodeMachine {
 }
 
 impl Node {
-    /// Returns the node's machine; `None` if its agent or any manager is too old to record it.
+    /// Returns the node's machine; `None` until its agent has reported it.
     #[must_use]
     pub fn machine(&self) -> Option<&NodeMachine> {
         self.description.as_ref()?.machine.as_ref()

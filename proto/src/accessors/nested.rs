@@ -35,11 +35,6 @@ impl Node {
             .as_ref()
             .map_or(NodeRole::Worker, |spec| spec.desired_role())
     }
-
-    /// The feature level that the node has reported; 0 if it has not.
-    pub fn feature_level(&self) -> u32 {
-        self.description.as_ref().map_or(0, |it| it.feature_level)
-    }
 }
 
 impl ServiceSpec {
@@ -107,8 +102,14 @@ impl Task {
     /// Whether the container uses its host's network.
     #[must_use]
     pub fn in_host_network(&self) -> bool {
-        let host = self.spec.as_ref().and_then(|spec| spec.host.as_ref());
-        host.is_some_and(|host| host.network_mode == "host")
+        let spec = self.spec.as_ref();
+        spec.is_some_and(|spec| spec.network_mode() == crate::host::HOST_NETWORK)
+    }
+
+    /// Whether the container has only a loopback interface.
+    #[must_use]
+    pub fn has_no_network(&self) -> bool {
+        self.spec.as_ref().is_some_and(|spec| spec.has_no_network())
     }
 
     /// The container's TCP ports that are published, in either mode.

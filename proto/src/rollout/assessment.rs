@@ -60,7 +60,7 @@ impl Assessment {
         let error = task.status.as_ref().map(|status| status.err.as_str());
         let reason = task
             .reason()
-            .filter(|_| task.state() < TaskState::Running && task.bound_volume().is_none());
+            .filter(|_| task.state() < TaskState::Running && !task.reports_bound_volume());
         let text = error
             .filter(|error| !error.is_empty())
             .or(reason.map(|reason| reason.message.as_str()))

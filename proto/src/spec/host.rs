@@ -1,6 +1,15 @@
 //! Interpretation of a container's host options, shared by the CLI, managers and agents.
 
-use crate::v1::HostDevice;
+use crate::v1::{HostDevice, TaskSpec};
+
+/// The network mode, and the name of the network, that selects the host's network namespace.
+pub const HOST_NETWORK: &str = "host";
+/// The network mode, and the name of the network, that gives a container only loopback.
+pub const NO_NETWORK: &str = "none";
+/// The error for a port that is published on one address, together with host networking.
+pub const HOST_PORT_ADDRESS: &str = "a port's address cannot be applied with host networking, where the program itself chooses its addresses: remove the port and make the program listen on that address, or do without host networking";
+/// The name of the AppArmor profile that containers get by default.
+pub const DEFAULT_APPARMOR_PROFILE: &str = "docker-default";
 
 /// The valid ulimit names.
 pub const ULIMITS: [&str; 16] = [
@@ -21,6 +30,32 @@ pub const ULIMITS: [&str; 16] = [
     "sigpending",
     "stack",
 ];
+
+impl TaskSpec {
+    /// Returns [`HOST_NETWORK`], [`NO_NETWORK`], or an empty string for the networks of the spec.
+    #[must_use]
+    pub fn network_mode(&self) -> &str {
+        self.host.as_ref().map_or("", |host| &host.network_mode)
+    }
+
+    /// Whether the tasks have only a loopback interface.
+    #[must_use]
+    pub fn has_no_network(&self) -> bool {
+        self.network_mode() == NO_NETWORK
+    }
+
+    /// Turns an attachment to [`HOST_NETWORK`] or [`NO_NETWORK`] into the network mode. One that
+    /// contradicts the mode stays in the list, for the managers to reject.
+    pub fn settle_network_mode(&mut self) {
+        for mode in [HOST_NETWORK, NO_NETWORK] {
+            let is_attached = self.networks.iter().any(|network| network.target == mode);
+            if is_attached && ["", mode].contains(&self.network_mode()) {
+                self.networks.retain(|network| network.target != mode);
+                mode.clone_into(&mut self.host.get_or_insert_default().network_mode);
+            }
+        }
+    }
+}
 
 impl HostDevice {
     /// Whether the device is given by CDI name, such as "nvidia.com/gpu=all", rather than by path.
@@ -80,6 +115,21 @@ impl<'a> SecurityOption<'a> {
             ("label", label) => Self::Label(label),
             _ => return None,
         })
+    }
+
+    /// Whether the option names a profile or label, which may confine a container more than the
+    /// defaults do. It must therefore never be dropped.
+    #[must_use]
+    pub fn may_confine(self) -> bool {
+        match self {
+            Self::SeccompProfile(_) => true,
+            Self::AppArmor(profile) => !matches!(profile, "unconfined" | DEFAULT_APPARMOR_PROFILE),
+            Self::Label(label) => !matches!(
+                label,
+                "disable" | "nested" | "type:spc_t" | "type:container_runtime_t"
+            ),
+            _ => false,
+        }
     }
 }
 

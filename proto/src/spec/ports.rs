@@ -22,6 +22,12 @@ pub fn overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
 }
 
 impl PortConfig {
+    /// Whether the port is published on a particular address of its nodes, rather than on all.
+    #[must_use]
+    pub fn is_on_one_address(&self) -> bool {
+        !self.address.is_empty() && self.host_ip().is_none_or(|ip| !ip.is_unspecified())
+    }
+
     /// The host address, if it is given as an IP address.
     #[must_use]
     pub fn host_ip(&self) -> Option<IpAddr> {

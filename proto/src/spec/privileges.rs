@@ -1,6 +1,6 @@
 //! The host privileges that a task's spec requests. Pure; shared by managers and agents.
 
-use crate::host::SecurityOption;
+use crate::host::{HOST_NETWORK, SecurityOption};
 use crate::v1::{
     Cluster, HostDevice, HostOptions, LogDriver, Mount, MountType, ServiceSpec, TaskSpec,
 };
@@ -92,7 +92,7 @@ pub fn check_allowed(
 #[must_use]
 pub fn host_privilege(task: &TaskSpec) -> Option<&'static str> {
     if let Some(host) = &task.host {
-        let network = (!host.network_mode.is_empty()).then_some("the host's network");
+        let network = (host.network_mode == HOST_NETWORK).then_some("the host's network");
         if let Some(privilege) = needed(host).first().copied().or(network) {
             return Some(privilege);
         }

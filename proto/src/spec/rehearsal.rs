@@ -16,7 +16,7 @@ const ESCAPES: [&str; 3] = ["ALL", "SYS_ADMIN", "SYS_MODULE"];
 pub fn obstacle(spec: &TaskSpec) -> Option<String> {
     let mut added = spec.container.iter().flat_map(|it| &it.capability_add);
     let escapes = |name: &String| ESCAPES.contains(&name.to_uppercase().trim_start_matches("CAP_"));
-    if spec.host.iter().any(|it| !it.network_mode.is_empty()) {
+    if spec.network_mode() == crate::host::HOST_NETWORK {
         Some("uses the host's network".to_owned())
     } else if spec
         .host

@@ -2,7 +2,6 @@
 
 mod options;
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 pub use self::options::{NETWORKS_MAX, network};
@@ -60,19 +59,6 @@ pub fn wildcard_of(host: &str) -> Option<String> {
     (!label.is_empty()).then(|| format!("*.{parent}"))
 }
 
-/// Returns the host names of which a proxy below [`crate::level::SITES`] must get no route, because it
-/// would let everyone in, or send requests to the wrong place.
-pub fn withheld_hosts<'a>(routes: impl IntoIterator<Item = &'a Route>) -> BTreeSet<&'a str> {
-    let is_new = |it: &&Route| {
-        it.has_access_rules() || it.is_wildcard() || it.strip_prefix || it.task_port().is_none()
-    };
-    routes
-        .into_iter()
-        .filter(is_new)
-        .map(|it| &*it.host)
-        .collect()
-}
-
 impl Route {
     /// Parses "host" or "host/path" into a route without a port. The result is not validated.
     #[must_use]
@@ -114,15 +100,6 @@ impl Route {
     #[must_use]
     pub fn has_access_rules(&self) -> bool {
         !self.basic_auth.is_empty() || self.forward_auth.is_some() || !self.allow.is_empty()
-    }
-
-    /// Whether the route uses anything that needs [`crate::level::SITES`].
-    #[must_use]
-    pub fn has_site_options(&self) -> bool {
-        !withheld_hosts([self]).is_empty()
-            || !self.response_headers.is_empty()
-            || self.affinity
-            || self.timeout.is_some()
     }
 
     /// Returns the names of the secrets that the route needs.

@@ -1,7 +1,7 @@
 //! Secrets that a container gets as environment variables.
 //!
 //! Such a reference has the target `/proc/self/environ/NAME`, where no file can be mounted. Unlike
-//! a field of its own, a target survives an update by Docker's clients and by older releases.
+//! a field of its own, a target survives an update by Docker's clients.
 
 use crate::v1::FileReference;
 

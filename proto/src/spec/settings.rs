@@ -1,7 +1,7 @@
 //! Lists an object's settings as text, and describes how two such lists differ. Pure.
 //!
-//! Events are pasted into chats and sent to log collectors, so a value that may be a credential is
-//! compared but not shown in them.
+//! Events are pasted into chats and sent to log collectors, so [secret values](crate::hidden) and
+//! command lines are compared but not shown in them.
 
 mod container;
 mod service;
@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug, Display};
 
 pub use self::service::NetworkNames;
+use crate::hidden::{HIDDEN, is_placeholder, split_variable};
 
 /// The name of the setting for `TaskSpec::force_update`.
 pub const FORCED_UPDATES: &str = "forced updates";
@@ -17,23 +18,6 @@ pub const FORCED_UPDATES: &str = "forced updates";
 const DIGEST_SHOWN: usize = 19;
 /// Maximum number of characters of a name or value in a description.
 const TEXT_MAX: usize = 120;
-/// Maximum length of an environment variable's value that is shown. Tokens and connection strings
-/// are longer, whatever their variable is called.
-const ENV_VALUE_MAX: usize = 16;
-/// Text that contains one of these, in any case, may be or hold a credential.
-const SENSITIVE_WORDS: [&str; 11] = [
-    "auth",
-    "credential",
-    "header",
-    "hook",
-    "key",
-    "pass",
-    "private",
-    "pw",
-    "salt",
-    "secret",
-    "token",
-];
 
 /// How a setting is shown, from the least to the most confidential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,7 +25,7 @@ enum Form {
     /// A member of a set; its key is also its text.
     Member,
     Plain,
-    /// May be a credential. Shown to users who could also inspect the object, but not in logs.
+    /// Shown to users who get it when they inspect the object, but not in logs.
     Sensitive,
     /// Never shown.
     Hidden,
@@ -66,10 +50,8 @@ impl Setting {
     }
 
     fn label(&self) -> String {
-        // With a mistyped "=", as in "PASSWORD: x", a variable's value is a part of its name.
-        let (first_word, rest) = self.key.trim().split_once([':', ' ']).unwrap_or_default();
-        if self.name == "env" && !rest.is_empty() && is_sensitive(&self.key) {
-            return format!("env {first_word}…");
+        if self.name.ends_with("env") {
+            return format!("{} {}", self.name, split_variable(&self.value).0);
         }
         format!("{} {}", self.name, self.key).trim().to_owned()
     }
@@ -95,7 +77,12 @@ impl Change {
         if both.is_some_and(|(old, new)| old.value == new.value) {
             return None;
         }
-        let form = setting.form.max(old.unwrap_or(setting).form);
+        let is_hidden = |one: &Setting| one.form == Form::Sensitive && is_placeholder(&one.text);
+        let form = if old.into_iter().chain(new).any(is_hidden) {
+            Form::Hidden
+        } else {
+            setting.form.max(old.unwrap_or(setting).form)
+        };
         let mut texts = [old, new].map(|one| Some(abbreviated(&one?.text)));
         // Different values can look the same, such as rounded sizes.
         if texts[0] == texts[1] && form != Form::Hidden {
@@ -119,7 +106,7 @@ impl Change {
         })
     }
 
-    /// Describes the change for a log: without values that may be credentials, and with long texts cut.
+    /// Describes the change for a log: without secret values and command lines, and with long texts cut.
     #[must_use]
     pub fn redacted(&self) -> String {
         self.describe(self.form < Form::Sensitive, cut)
@@ -290,18 +277,14 @@ impl Settings {
 
     /// Adds a value that is never shown.
     pub fn hidden(&mut self, name: &str, value: impl Debug) {
-        self.push(name, "", &format!("{value:?}"), "(hidden)", Form::Hidden);
+        self.push(name, "", &format!("{value:?}"), HIDDEN, Form::Hidden);
     }
 
     /// Adds a command line, which may hold a credential.
     fn command(&mut self, name: &str, words: &[String]) {
         let line = format!("{words:?}");
-        // Database clients take a password as "-pSECRET" or "-a SECRET".
-        let mut flags = words.iter().flat_map(|word| word.split_whitespace());
-        let has_password = flags.any(|flag| flag.starts_with("-p") || flag == "-a");
-        let form = sensitive_if(has_password || is_sensitive(&line));
         let value = if words.is_empty() { "" } else { &line };
-        self.push(name, "", value, &line, form);
+        self.push(name, "", value, &line, Form::Sensitive);
     }
 
     /// Adds a list whose order matters, as one value.
@@ -332,21 +315,28 @@ impl Settings {
         self.items(name, by_key.values().map(|items| items.join(" ")));
     }
 
-    /// Adds the entries of a map, some of which may be credentials.
+    /// Adds the entries of a map.
     pub fn map(&mut self, name: &str, map: &BTreeMap<String, impl Display>) {
+        self.entries(name, map, Form::Plain);
+    }
+
+    /// Adds options, whose values are secret.
+    pub fn options(&mut self, name: &str, options: &BTreeMap<String, String>) {
+        self.entries(name, options, Form::Sensitive);
+    }
+
+    fn entries(&mut self, name: &str, map: &BTreeMap<String, impl Display>, form: Form) {
         for (key, value) in map {
             let text = value.to_string();
-            let form = sensitive_if(is_sensitive(key) || is_sensitive(&text));
             self.push(name, key, &format!("{text:?}"), &text, form);
         }
     }
 
-    /// Adds environment variables. Logs show only short values that do not look like credentials.
+    /// Adds environment variables, whose values are secret.
     fn env(&mut self, variables: &[String]) {
         for variable in variables {
             let (key, text) = variable.split_once('=').unwrap_or((variable, "(unset)"));
-            let form = sensitive_if(text.len() > ENV_VALUE_MAX || is_sensitive(variable));
-            self.push("env", key, variable, text, form);
+            self.push("env", key, variable, text, Form::Sensitive);
         }
     }
 }
@@ -364,28 +354,12 @@ fn outside_common_ends<'a>(old: &'a [Setting], new: &'a [Setting]) -> BTreeSet<(
         .collect()
 }
 
-fn sensitive_if(may_be_credential: bool) -> Form {
-    if may_be_credential {
-        Form::Sensitive
-    } else {
-        Form::Plain
-    }
-}
-
 /// Shortens a digest, and leaves any other text.
 fn abbreviated(text: &str) -> &str {
     let start = text.get(..DIGEST_SHOWN);
     start
         .filter(|start| start.starts_with("sha256:"))
         .unwrap_or(text)
-}
-
-fn is_sensitive(text: &str) -> bool {
-    let text = text.to_ascii_lowercase();
-    let has_login = text
-        .split_once(':')
-        .is_some_and(|(_, rest)| rest.contains('@'));
-    has_login || SENSITIVE_WORDS.iter().any(|word| text.contains(word))
 }
 
 /// Formats a duration exactly: "2h", "90s", "500ms".
@@ -419,22 +393,22 @@ mod tests {
     }
 
     #[test]
-    fn short_and_harmless_environment_values_are_shown() {
+    fn the_last_value_of_a_variable_counts() {
         let (old, new) = (
             ["LOG=info", "A=1", "B=1", "B=2"],
             ["B=2", "LOG=debug", "C="],
         );
         assert_eq!(
             changes(&old, &new, Settings::env),
-            "env LOG info → debug, env C=\"\" added, env A=1 removed"
+            "env LOG changed, env C added, env A removed"
         );
     }
 
     #[test]
-    fn possible_credentials_are_named_but_not_shown() {
+    fn variables_and_commands_are_named_but_not_shown() {
         for variable in [
             "DB_PASSWORD=hunter2",
-            "api_key=hunter2",
+            "SMTP_PIN=1234",
             "DB=u:hunter2@db",
             "X=hunter2hunter2hunter2",
         ] {
@@ -463,7 +437,7 @@ mod tests {
         let args = |new: &[&str]| changes(&["-v"], new, |all, words| all.command("args", words));
         assert_eq!(args(&["--requirepass", "hunter2"]), "args changed");
         assert_eq!(args(&["mysqladmin -phunter2"]), "args changed");
-        assert_eq!(args(&["a b"]), r#"args ["-v"] → ["a b"]"#);
+        assert_eq!(args(&["a b"]), "args changed");
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 pub mod container;
 pub mod host;
+pub mod network_option;
 mod secret_env;
 pub mod text;
 

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use crate::template::Input;
-use crate::v1::{Mount, MountConsistency, MountFacts, MountType, Service, Task, VolumeScope};
+use crate::v1::{Mount, MountConsistency, MountFacts, MountType, VolumeScope};
 
 /// Paths that belong to the host, with all that is below them.
 const HOST_TREES: &[&str] = &[
@@ -115,6 +115,12 @@ impl Mount {
         is_lasting && backing == Backing::Local && self.may_name_data()
     }
 
+    /// Whether it is a bind mount that holds its slot, given what a task's node has reported.
+    #[must_use]
+    pub fn is_data_directory(&self, facts: Option<&MountFacts>) -> bool {
+        self.may_be_local_directory() && self.is_data(Backing::reported(facts, self))
+    }
+
     /// Whether its source may be local data, of this service or of another that writes to it.
     #[must_use]
     pub fn may_name_data(&self) -> bool {
@@ -151,56 +157,6 @@ impl Mount {
         let is_listed = HOST_TREES.iter().any(|it| source.starts_with(it))
             || HOST_PARENTS.iter().any(|it| source == Path::new(it));
         is_listed && self.consistency() != MountConsistency::Exclusive
-    }
-}
-
-/// Which of a service's directories hold its slots. That depends on the release that deployed it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DirectoryRule {
-    /// None do, as up to 0.4.0.
-    None,
-    /// Those over a `VOLUME` of the image, as in 0.5.0.
-    OverVolume,
-    /// All that are data.
-    All,
-}
-
-impl DirectoryRule {
-    fn new(binds_directories: bool, keeps_data: bool) -> Self {
-        match (binds_directories, keeps_data) {
-            (false, _) => Self::None,
-            (true, false) => Self::OverVolume,
-            (true, true) => Self::All,
-        }
-    }
-
-    /// Whether `mount` is a bind mount that holds its slot.
-    #[must_use]
-    pub fn holds(self, mount: &Mount, facts: Option<&MountFacts>) -> bool {
-        let backing = Backing::reported(facts, mount);
-        let is_over_volume = facts.is_some_and(|it| it.over_volume.contains(&mount.target));
-        mount.may_be_local_directory()
-            && match self {
-                Self::None => false,
-                Self::OverVolume => backing == Backing::Local && is_over_volume,
-                Self::All => mount.is_data(backing),
-            }
-    }
-}
-
-impl Service {
-    /// Returns the rule for the service's next tasks.
-    #[must_use]
-    pub fn directory_rule(&self) -> DirectoryRule {
-        DirectoryRule::new(self.binds_directories, self.keeps_data)
-    }
-}
-
-impl Task {
-    /// Returns the rule that its service had when the task was created.
-    #[must_use]
-    pub fn directory_rule(&self) -> DirectoryRule {
-        DirectoryRule::new(self.binds_directories, self.keeps_data)
     }
 }
 
@@ -264,19 +220,5 @@ mod tests {
         assert!(mount.is_data(Backing::Local));
         assert!(!bind("/srv/Caddyfile", "/etc/caddy/Caddyfile").is_data(Backing::Unknown));
         assert!(bind("/srv/conf", "/etc/app/conf.d").is_data(Backing::Unknown));
-    }
-
-    #[test]
-    fn earlier_releases_hold_a_slot_for_fewer_directories() {
-        let mounts = [bind("/srv/a", "/declared"), bind("/srv/b", "/other")];
-        let facts = MountFacts {
-            over_volume: vec!["/declared".to_owned()],
-            local_directories: vec!["/declared".to_owned(), "/other".to_owned()],
-            ..MountFacts::default()
-        };
-        let held = |rule: DirectoryRule| mounts.each_ref().map(|it| rule.holds(it, Some(&facts)));
-        assert_eq!(held(DirectoryRule::None), [false, false]);
-        assert_eq!(held(DirectoryRule::OverVolume), [true, false]);
-        assert_eq!(held(DirectoryRule::All), [true, true]);
     }
 }

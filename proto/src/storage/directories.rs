@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::data::DirectoryRule;
 use crate::v1::{ClusterVolume, Mount, MountFacts, MountType, Service, Task};
 use crate::volume_record::is_built_in;
 
@@ -57,7 +56,7 @@ impl Task {
     /// Returns the bind mounts that may bind the task's slot to a node.
     pub fn directories(&self) -> impl Iterator<Item = &Mount> {
         self.written_mounts()
-            .filter(|it| self.binds_directories && it.may_be_local_directory())
+            .filter(|it| it.may_be_local_directory())
     }
 
     /// Returns the mounts that may have a record: named volumes and [`Self::directories`].
@@ -91,13 +90,13 @@ impl Service {
             .find_map(Task::mount_facts)
     }
 
-    /// Returns the bind mounts that are data, whether or not they hold the service's slots.
+    /// Returns the bind mounts that are data.
     pub fn local_directories<'a>(&self, tasks: impl IntoIterator<Item = &'a Task>) -> Vec<&Mount> {
         let mounts = self.task_spec().into_iter().flat_map(|it| it.mounts());
         let mut binds = Vec::from_iter(mounts.filter(|it| it.may_be_local_directory()));
         if !binds.is_empty() {
             let facts = self.mount_facts(tasks);
-            binds.retain(|it| DirectoryRule::All.holds(it, facts));
+            binds.retain(|it| it.is_data_directory(facts));
         }
         binds
     }

@@ -107,18 +107,18 @@ impl Task {
         mounts.filter(|mount| mount.is_written())
     }
 
-    /// Returns the target of the bind mount that the task's node has reported with [`bound_volume`].
+    /// Whether the task's reason only says that it has a [`bound_volume`], which is no obstacle.
     #[must_use]
-    pub fn bound_volume(&self) -> Option<&str> {
-        match self.status.as_ref()?.reason.as_ref()?.blocker()? {
-            Blocker::Bind(target) => Some(target),
-            _ => None,
-        }
+    pub fn reports_bound_volume(&self) -> bool {
+        matches!(
+            self.reason().and_then(Reason::blocker),
+            Some(Blocker::Bind(_))
+        )
     }
 }
 
 /// Returns the reason with which a node reports an undecided bind mount over one of the image's
-/// `declared` volumes. Only a task without [`crate::data::DirectoryRule::All`] needs it.
+/// `declared` volumes. Only a leader below [`crate::level::Gate::DataRule`] reads it.
 #[must_use]
 pub fn bound_volume(declared: &[String], mounts: &[Mount]) -> Option<Reason> {
     let mut binds = mounts

@@ -22,8 +22,6 @@ pub enum Phase {
     Abandoned,
     /// Its node is down, and a [`Self::StandIn`] has a node.
     Covered,
-    /// It was covered, and a leader below feature level 15 has told it to stop but left it its traffic.
-    HandingOver,
     /// It has been told to stop while it was covered.
     Relieved,
     /// It has been told to stop while it was stranded, but not covered.
@@ -33,10 +31,10 @@ pub enum Phase {
 }
 
 /// Each phase, with the phases that may follow it. A new task is regular or a stand-in.
-pub const TRANSITIONS: [(Phase, &[Phase]); 10] = {
+pub const TRANSITIONS: [(Phase, &[Phase]); 9] = {
     use Phase::{
-        Abandoned, Covered, ExclusiveStandIn, GivenUp, HandingOver, Regular, Relieved, Retired,
-        StandIn, Stranded,
+        Abandoned, Covered, ExclusiveStandIn, GivenUp, Regular, Relieved, Retired, StandIn,
+        Stranded,
     };
     [
         (Regular, &[StandIn, Stranded, Covered, Retired]),
@@ -44,8 +42,7 @@ pub const TRANSITIONS: [(Phase, &[Phase]); 10] = {
         (ExclusiveStandIn, &[Regular, Retired]),
         (Stranded, &[Regular, Abandoned, Covered, GivenUp]),
         (Abandoned, &[Regular, Covered, GivenUp]),
-        (Covered, &[Regular, HandingOver, Relieved, GivenUp]),
-        (HandingOver, &[Relieved, GivenUp]),
+        (Covered, &[Regular, Relieved, GivenUp]),
         (Relieved, &[]),
         (GivenUp, &[]),
         (Retired, &[]),
@@ -74,7 +71,7 @@ impl Phase {
     /// Whether the task keeps its traffic beside a stand-in.
     #[must_use]
     pub fn is_covered(self) -> bool {
-        matches!(self, Self::Covered | Self::HandingOver)
+        self == Self::Covered
     }
 }
 
@@ -85,9 +82,6 @@ impl Task {
         if !is_wanted(self) {
             return match self.relief() {
                 Relief::Complete => Phase::Relieved,
-                Relief::Pending if self.desired_state() == TaskState::Shutdown => {
-                    Phase::HandingOver
-                }
                 Relief::Unspecified if !self.stranded => Phase::Retired,
                 _ => Phase::GivenUp,
             };
@@ -199,15 +193,6 @@ mod tests {
             stand_in.stand_in_for(&running(), may_overlap);
             assert_eq!(phases(stand_in, &[stop]), [first, Retired]);
         }
-    }
-
-    #[test]
-    fn a_task_that_an_older_leader_has_shut_down_keeps_its_traffic_until_it_is_relieved() {
-        let older = |task: &mut Task| task.set_desired_state(TaskState::Shutdown);
-        let stop = |task: &mut Task| task.desire(TaskState::Shutdown);
-        let found = phases(running(), &[Task::strand, Task::cover, older, stop]);
-        assert_eq!(found[3..], [Phase::HandingOver, Phase::Relieved]);
-        assert!(found[3].is_covered() && !found[4].is_covered());
     }
 
     #[test]

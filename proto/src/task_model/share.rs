@@ -29,7 +29,6 @@ impl Task {
         match self.phase() {
             Phase::StandIn => Share::Fallback,
             Phase::Retired => Share::LastResort,
-            Phase::HandingOver => Share::Full,
             _ if !is_wanted(self) => Share::None,
             _ if self.readiness() == Readiness::AwaitsPorts => Share::Fallback,
             _ => Share::Full,

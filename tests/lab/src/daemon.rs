@@ -51,6 +51,14 @@ impl Lab {
     /// Same as [`Lab::stop`] and [`Lab::start`].
     pub fn upgrade(&mut self, host: &str, bin_dir: &Path) -> Result<()> {
         self.stop(host)?;
+        self.start_with(host, bin_dir)
+    }
+
+    /// Starts swarmd on a host, which from now on has the programs in `bin_dir`.
+    ///
+    /// # Errors
+    /// Fails as [`Self::start`] does.
+    pub fn start_with(&mut self, host: &str, bin_dir: &Path) -> Result<()> {
         if let Some(host) = self.hosts.get_mut(host) {
             host.bin_dir = Some(bin_dir.to_owned());
         }

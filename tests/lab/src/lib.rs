@@ -17,6 +17,7 @@ mod relay;
 mod setup;
 mod shaper;
 mod wait;
+mod writeback;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -108,6 +109,8 @@ pub struct LabConfig {
     pub nat: Vec<(String, Nat)>,
     /// The links that are set before the cluster forms.
     pub links: Vec<(String, Link)>,
+    /// The hosts whose data directory is on a disk of its own.
+    pub disks: Vec<String>,
     /// Whether hosts and routers use 198.51.100.N, which swarmd takes for public addresses.
     pub public: bool,
 }
@@ -126,6 +129,7 @@ impl LabConfig {
             short_names: true,
             nat: Vec::new(),
             links: Vec::new(),
+            disks: Vec::new(),
             public: false,
         })
     }

@@ -40,6 +40,9 @@ enum Verb {
         /// Add to a host's round trips from the start, such as h2=40ms; repeatable
         #[arg(long, value_name = "HOST=DELAY", value_parser = parse_delay)]
         delay: Vec<(String, Link)>,
+        /// Give a host a disk of its own, of 4 GiB; repeatable
+        #[arg(long, value_name = "HOST")]
+        disk: Vec<String>,
     },
     /// Run a command on a host; its exit status is passed on
     Exec {
@@ -148,6 +151,11 @@ enum Verb {
         /// h1, h2…
         host: String,
     },
+    /// Fail one write-back on a host's own disk, which then recovers
+    FailWriteback {
+        /// A host that `up --disk` has named
+        host: String,
+    },
     /// Offset the wall clock of a host's swarmd
     Skew {
         /// h1, h2…
@@ -221,12 +229,14 @@ fn run(verb: Verb) -> Result<()> {
             nat,
             public,
             delay,
+            disk,
         } => {
             let mut config = LabConfig::new(hosts, managers)?;
             config.form = !no_cluster;
             config.nat = nat;
             config.public = public;
             config.links = delay;
+            config.disks = disk;
             undo_when_interrupted()?;
             print!("{}", Lab::up(&config)?.status()?);
         }
@@ -273,6 +283,7 @@ fn run(verb: Verb) -> Result<()> {
         Verb::Relay { host, socket } => run_relay(&host, &socket)?,
         Verb::SlowDisk { host, delay } => Lab::open()?.slow_disk(&host, parse_span(&delay)?)?,
         Verb::FullDisk { host } => Lab::open()?.full_disk(&host)?,
+        Verb::FailWriteback { host } => Lab::open()?.fail_writeback(&host)?,
         Verb::Skew { host, by } => Lab::open()?.skew(&host, by.parse()?)?,
         Verb::Heal => Lab::open()?.heal()?,
         Verb::Image {

@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 use super::processes::{kill_all, remove_cgroups, stop_all, terminate_all};
 use super::{Lab, cgroup, host_dir, wait_until};
 
-const DATA_DIR: &str = "/var/lib/swarm";
+pub(super) const DATA_DIR: &str = "/var/lib/swarm";
 /// The image of a volume's own disk, beside the volume's data.
 const VOLUME_DISK: &str = "disk";
 /// The argument of `EXT4_IOC_SHUTDOWN`, which XFS also has, that flushes neither data nor the journal.
@@ -22,7 +22,7 @@ const FINAL_SIGTERM_WAIT: Duration = Duration::from_secs(10);
 
 nix::ioctl_read!(ext4_shutdown, b'X', 125, u32);
 
-fn disk_image(host: &str) -> PathBuf {
+pub(super) fn disk_image(host: &str) -> PathBuf {
     host_dir(host).join("disk")
 }
 
@@ -37,6 +37,7 @@ impl Lab {
         File::create(&image)?.set_len(megabytes << 20)?;
         let image = image.display();
         self.on_host(host, &format!("mkfs.ext4 -q -m 0 -d {DATA_DIR} {image}"))?;
+        self.reserve_last_block(host)?;
         self.mount_disk(host)?;
         self.start(host)
     }
@@ -86,8 +87,8 @@ impl Lab {
         // The old loop device may still have the file open.
         fs::remove_file(&image)?;
         File::create(&image)?.set_len(size)?;
-        self.in_switch(&format!("mkfs.ext4 -q -m 0 {}", image.display()))
-            .map(drop)
+        self.in_switch(&format!("mkfs.ext4 -q -m 0 {}", image.display()))?;
+        self.reserve_last_block(host)
     }
 
     /// Returns a host's data directory, as seen from outside the host.

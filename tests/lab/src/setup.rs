@@ -1,5 +1,6 @@
 //! Creates the lab's switch, registry, DNS server and hosts, and forms the cluster.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -14,6 +15,9 @@ use super::{
     Host, IMAGE_DIR, INTERRUPTED, Lab, LabConfig, Nat, PUBLIC_SUBNET, REGISTRY, SUBNET, cgroup,
     host_dir, lab_dir, wait_until,
 };
+
+/// The size of each of [`LabConfig::disks`], whose images are sparse.
+const DISK_MEGABYTES: u64 = 4096;
 
 impl LabConfig {
     /// Checks the hosts that `nat` and `links` name.
@@ -71,6 +75,9 @@ impl Lab {
         let begin = Instant::now();
         for name in &names {
             self.start(name)?;
+        }
+        for host in BTreeSet::from_iter(&config.disks) {
+            self.add_disk(host, DISK_MEGABYTES)?;
         }
         if config.form {
             self.form()?;

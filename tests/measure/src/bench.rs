@@ -17,6 +17,7 @@ mod https;
 mod idle;
 mod layer;
 mod leaders;
+mod lifecycle;
 pub mod load;
 pub mod machine;
 pub mod overlay;
@@ -84,6 +85,11 @@ pub const PARTS: &[Part] = &[
         name: "services",
         about: "services start and end, published ports, workers die",
         run: services::run,
+    },
+    Part {
+        name: "lifecycle",
+        about: "a cluster forms, 60 replicas start and a worker dies, against another build with --against",
+        run: lifecycle::run,
     },
     Part {
         name: "updates",

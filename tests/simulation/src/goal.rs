@@ -299,10 +299,19 @@ fn node_missing(state: &State, machine: &Machine) -> Option<String> {
         ));
     }
     for (network, view) in &kernel.networks {
+        // An encrypted network's rows name the node, whose address in the tunnel follows from that.
+        let mut rows = view.endpoints.values();
+        if !view.network.is_encrypted() || rows.any(|row| !row.vtep.is_empty()) {
+            return Some(format!("network {network} is not encrypted on h{host}"));
+        }
+        let generation = state.network(network).map(|it| it.key_generation);
+        if generation != Some(view.network.key_generation) {
+            return Some(format!("h{host} lacks a key rotation of network {network}"));
+        }
         let rows: BTreeMap<&str, (&str, &str)> = view
             .endpoints
             .iter()
-            .map(|(task, row)| (task.as_str(), (row.addr.as_str(), row.vtep.as_str())))
+            .map(|(task, row)| (task.as_str(), (row.addr.as_str(), row.node_id.as_str())))
             .collect();
         let mut wanted = BTreeMap::new();
         for task in live(state.tasks_on_network(network)) {
@@ -310,23 +319,23 @@ fn node_missing(state: &State, machine: &Machine) -> Option<String> {
                 .networks
                 .iter()
                 .find(|a| a.network_id == network.as_str());
-            let vtep = state
+            let described = state
                 .node(&task.node_id)
                 .and_then(|node| node.description.as_ref());
-            if let (Some(attachment), Some(vtep)) = (attachment, vtep) {
+            if let (Some(attachment), Some(_)) = (attachment, described) {
                 let addr = attachment
                     .addresses
                     .first()
                     .map_or("", |addr| addr.as_str());
-                wanted.insert(task.id.as_str(), (addr, vtep.data_path_addr.as_str()));
+                wanted.insert(task.id.as_str(), (addr, task.node_id.as_str()));
             }
         }
         for node in state.nodes() {
             let place = node.ingress.as_ref();
             let place = place.filter(|place| place.network_id == network.as_str());
-            if let (Some(place), Some(vtep)) = (place, &node.description) {
+            if let (Some(place), Some(_)) = (place, &node.description) {
                 let addr = place.addresses.first().map_or("", String::as_str);
-                wanted.insert(node.id.as_str(), (addr, vtep.data_path_addr.as_str()));
+                wanted.insert(node.id.as_str(), (addr, node.id.as_str()));
             }
         }
         if rows != wanted {

@@ -25,6 +25,7 @@ mod seams;
 mod sim;
 mod units;
 mod updates;
+mod upgrade;
 mod volumes;
 mod workload;
 mod world;

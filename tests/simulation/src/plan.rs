@@ -14,7 +14,7 @@ use crate::units::{HostId, MILLI, SECOND};
 use crate::volumes::ledger;
 use crate::workload::{self, Client};
 use crate::world::{self, after};
-use crate::{certificates, check, failover, pairs};
+use crate::{certificates, check, failover, pairs, upgrade};
 
 /// The size of a scenario.
 #[derive(Clone, Copy, Debug)]
@@ -97,6 +97,9 @@ pub fn make(sim: &mut Sim, seed: u64, size: Size) {
     if size.restores {
         ledger::judge_by_content();
     }
+    if !size.restores {
+        upgrade::prepare(seed, managers + agents);
+    }
     start(sim, 0);
     world::call_at(SECOND / 2, move |sim| form(sim, size));
 }
@@ -122,6 +125,9 @@ fn form(sim: &mut Sim, size: Size) {
         start_clients(sim);
         check_certificates(sim);
         failover::start(sim);
+        let seed = sim.seed();
+        let period = size.fault_duration / 2;
+        after(6 * SECOND, move |_| upgrade::begin(seed, period));
         after(end, heal);
     }
 }

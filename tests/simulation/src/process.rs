@@ -15,7 +15,6 @@ use swarm_daemon::{Environment, Host, ManagerSlot, Node, Tune, docker, local_ser
 use swarm_disk::Threads;
 use swarm_docker::{Api, Client};
 use swarm_network::Dataplane;
-use swarm_proto::level::LEVEL;
 use swarm_proto::v1::{InitRequest, JoinClusterRequest, NodeDescription, Platform, Resources};
 use swarm_raft::{RaftTiming, Repeats};
 use tokio::sync::mpsc;
@@ -35,7 +34,7 @@ use crate::units::{HostId, MILLI, NODE_MEMORY, SECOND};
 use crate::volumes::standbys::SimStandbys;
 use crate::volumes::transfer::SimTransfer;
 use crate::world::{self, after};
-use crate::{check, nodes};
+use crate::{check, nodes, upgrade};
 
 /// Mean delay of a duplicated Raft message, in nanoseconds.
 const REPEATED_AFTER: u64 = SECOND / 2;
@@ -57,14 +56,21 @@ enum EntryMode {
     Worker,
 }
 
-struct SimHost(HostId);
+struct SimHost {
+    host: HostId,
+    feature_level: u32,
+}
 
 #[async_trait::async_trait]
 impl Host for SimHost {
+    fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
+
     fn addresses(&self) -> io::Result<Vec<LocalAddress>> {
         Ok(vec![LocalAddress {
             interface: "eth0".to_owned(),
-            addr: ip_of(self.0),
+            addr: ip_of(self.host),
         }])
     }
 
@@ -88,7 +94,7 @@ impl Host for SimHost {
             engine_version: config.engine_version,
             routes: vec!["10.77.0.0/16".to_owned()],
             data_path_addr: config.data_path_addr,
-            feature_level: LEVEL,
+            feature_level: self.feature_level,
             ..NodeDescription::default()
         }))
     }
@@ -128,7 +134,10 @@ impl Machine {
             data_dir: self.dir(),
             engine_labels: Vec::new(),
             generic_resources: Vec::new(),
-            host: Arc::new(SimHost(self.host)),
+            host: Arc::new(SimHost {
+                host: self.host,
+                feature_level: upgrade::level_of(self.host),
+            }),
             net: SimNet::shared(),
             disk: Arc::new(self.disk.clone()),
             threads: Threads::CallerRuntime,

@@ -94,6 +94,7 @@ enum Operation {
     CreateNetwork,
     RemoveNetwork,
     ReadNetwork,
+    RotateKeys,
     CreateSecret,
     UpdateSecret,
     RemoveSecret,
@@ -106,7 +107,7 @@ enum Operation {
 }
 
 /// Base weights of the operations, which each client then randomizes.
-const OPERATIONS: [(Operation, u64); 17] = [
+const OPERATIONS: [(Operation, u64); 18] = [
     (Operation::CreateService, 25),
     (Operation::UpdateService, 25),
     (Operation::RollbackService, 8),
@@ -115,6 +116,7 @@ const OPERATIONS: [(Operation, u64); 17] = [
     (Operation::CreateNetwork, 8),
     (Operation::RemoveNetwork, 6),
     (Operation::ReadNetwork, 7),
+    (Operation::RotateKeys, 2),
     (Operation::CreateSecret, 6),
     (Operation::UpdateSecret, 6),
     (Operation::RemoveSecret, 3),
@@ -406,6 +408,7 @@ impl Client {
                     self.read_network(&name).await;
                 }
             }
+            Operation::RotateKeys => self.rotate_keys().await,
             Operation::CreateSecret => self.create_secret().await,
             Operation::UpdateSecret => self.update_secret().await,
             Operation::RemoveSecret => self.remove_secret().await,

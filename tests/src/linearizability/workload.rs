@@ -624,9 +624,12 @@ impl Client {
                 .await
                 .map(|removed| removed.id)
         } else {
-            within(self.api.remove_service(RemoveServiceRequest { r#ref }))
-                .await
-                .map(|removed| removed.id)
+            within(
+                self.api
+                    .remove_service(RemoveServiceRequest { r#ref, version: 0 }),
+            )
+            .await
+            .map(|removed| removed.id)
         };
         match removed {
             Ok(id) => Outcome::Answered(Response::Done(id)),

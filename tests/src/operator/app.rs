@@ -45,6 +45,8 @@ const OPERATIONS: &[(&str, usize, Operation)] = &[
     ("lose-registry", 2, rollbacks::without_registry),
     ("scale", 3, changes::scale),
     ("drain", 3, changes::drain),
+    ("switch-encryption", 2, changes::switch_encryption),
+    ("rotate-keys", 2, changes::rotate_keys),
     ("update-etcd", 1, changes::update_etcd),
     ("start-first", 3, changes::start_first),
     ("recreate", 2, changes::recreate),
@@ -66,11 +68,13 @@ const OPERATIONS: &[(&str, usize, Operation)] = &[
     ("move-to-full-disk", 2, disks::move_to_full_disk),
     ("push-to-full-disks", 1, disks::push_to_full_disks),
     ("full-disk", 2, disks::full_disk),
+    ("failed-writeback", 2, disks::failed_writeback),
     ("late-mount", 2, disks::late_mount),
     ("clone", 2, disks::clone),
     ("backup", 2, disks::backup),
     ("restore-volume", 1, disks::restore_volume),
     ("lose-cluster", 1, disasters::lose_cluster),
+    ("upgrade", 2, outages::upgrade),
 ];
 
 #[derive(Clone)]

@@ -118,7 +118,7 @@ fn leaving_node_detaches_its_containers_from_overlays() -> Result<()> {
         "inspect -f '{{len .NetworkSettings.Networks}}' own",
     )?;
     ensure!(networks.trim() == "0", "{networks}");
-    cluster.host_sh("h2", "! ss -uln | grep :4789")?;
+    cluster.host_sh("h2", "! ss -uln | grep -e :4789 -e :4790")?;
     wait_until(WAIT_TIMEOUT, "the node is removed", || {
         docker(&cluster, "h1", "node rm -f h2").map(Some)
     })?;

@@ -329,7 +329,7 @@ fn backup_commands_need_the_rights_for_a_change_of_the_command() -> Result<()> {
         "docker service update -d --label-add swarm.backup.after=true a_db",
         "swarm service update -d --container-label-add swarm.backup.before=true a_db",
         "swarm service rollback -d a_db",
-        "swarm stack undo a",
+        "swarm stack rollback a",
         &deploy("swarm.backup.before=true"),
     ] {
         dan.fails(command, REASON)?;

@@ -43,6 +43,35 @@ fn a_new_passphrase_makes_the_volumes_due_and_an_unreachable_one_is_reported() -
 }
 
 #[test]
+fn no_backup_is_written_into_the_mount_point_of_an_absent_disk() -> Result<()> {
+    let root = tempfile::tempdir()?;
+    let dir = root.path().join("backups");
+    let dir = dir.display();
+    let mut cluster = Cluster::up(1, 1)?;
+    cluster.script("h1", &format!("swarm backup schedule --every 1s {dir}"))?;
+    cluster.wait_script("h1", &format!("[ $(ls {dir}/*.backup | wc -l) -ge 3 ]"))?;
+    cluster.stop("h1")?;
+    cluster.script("h1", &format!("mv {dir} {dir}.unmounted"))?;
+    cluster.start("h1")?;
+    cluster.wait_output("h1", "status", "have disappeared")?;
+    // This backup replaces the cluster's record of the last one.
+    cluster.script(
+        "h1",
+        &format!("sleep 10; swarm backup create {dir}.elsewhere"),
+    )?;
+    cluster.stop("h1")?;
+    cluster.script("h1", &format!("mkdir {dir}; touch {dir}/NOT-MOUNTED"))?;
+    cluster.start("h1")?;
+    cluster.wait_output("h1", "status", "have disappeared")?;
+    cluster.script(
+        "h1",
+        &format!("rm {dir}/NOT-MOUNTED; rmdir {dir}; mv {dir}.unmounted {dir}"),
+    )?;
+    let is_gone = "! swarm status | grep 'have disappeared'";
+    cluster.wait_script("h1", is_gone).map(drop)
+}
+
+#[test]
 fn a_volume_that_suddenly_shrinks_is_reported_and_its_last_large_backup_is_kept() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path().display();
@@ -90,4 +119,26 @@ fn a_passphrase_is_read_from_any_ordinary_file() -> Result<()> {
         SWARM_PASSPHRASE=$(cat bom) swarm backup verify a
         SWARM_PASSPHRASE='spaced ' swarm backup a 2>&1 | grep 'white space'"#
     )).map(drop)
+}
+
+#[test]
+fn a_resumed_schedule_must_say_how_many_backups_it_keeps() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let cluster = Cluster::up(1, 1)?;
+    let schedule = format!("swarm backup schedule --every 1h {dir}");
+    cluster.script("h1", &format!("{schedule} --keep 30"))?;
+    cluster.wait_script("h1", "swarm status | grep 'Last backup.* ago'")?;
+    cluster.cli("h1", "backup schedule --off")?;
+    cluster.script_fails("h1", &schedule, "an earlier schedule")?;
+    let partial = format!("{schedule} --keep 30");
+    cluster.script_fails("h1", &partial, "an earlier schedule")?;
+    // This backup replaces the cluster's record of the last one.
+    cluster.script("h1", &format!("swarm backup create {dir}/file"))?;
+    cluster.script_fails("h1", &partial, "an earlier schedule")?;
+    let elsewhere = format!("{schedule}/other; swarm backup schedule --off");
+    let complete = format!("{partial} --keep-daily 0 --keep-weekly 0");
+    cluster
+        .script("h1", &format!("{elsewhere}; {complete}"))
+        .map(drop)
 }

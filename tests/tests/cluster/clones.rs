@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use swarm_lab::host_dir;
-use swarm_tests::cluster::Cluster;
+use swarm_tests::cluster::{Cluster, nginx};
 
 use crate::support::Commands as _;
 
@@ -174,5 +174,23 @@ fn a_sole_manager_starts_on_another_machine_only_while_its_original_is_off() -> 
     }
     cluster.cli("h2", "leave --force")?;
     cluster.script("h2", "ls /var/lib/swarm/kept-logs/*/raft/member")?;
+    Ok(())
+}
+
+#[test]
+fn a_copy_that_starts_without_a_manager_takes_no_traffic_from_the_original() -> Result<()> {
+    let mut cluster = with_spare_host(&["worker", "worker"])?;
+    let flags = format!("--constraint node.hostname==h2 -p 8080:80 {}", nginx());
+    cluster.create_service("h1", "web", 1, &flags)?;
+    let request = format!("curl -sSm 10 {}:8080", cluster.addr("h3")?);
+    cluster.wait_script("h1", &request)?;
+    cluster.stop("h1")?;
+    snapshot(&mut cluster, "h2", "h4")?;
+    cluster.start("h4")?;
+    cluster.wait_script("h4", "ss -uln | grep :4790")?;
+    let requests = format!("for _ in $(seq 30); do {request} || exit; sleep 0.1; done");
+    cluster.script("h1", &requests)?;
+    let key = "cat /var/lib/swarm/tunnel-key.json";
+    ensure!(cluster.script("h4", key)? != cluster.script("h2", key)?);
     Ok(())
 }

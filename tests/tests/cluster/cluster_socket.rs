@@ -52,7 +52,7 @@ fn dockers_walk_through_runs_on_the_cluster_as_one_engine() -> Result<()> {
     ensure!(page.contains("Welcome to nginx!"), "{page}");
     let links = docker(&cluster, "h2", "exec web ip addr")?;
     ensure!(
-        links.contains("inet 10.0.9.") && links.contains("mtu 1450") && links.contains("eth1"),
+        links.contains("inet 10.0.9.") && links.contains("mtu 1370") && links.contains("eth1"),
         "{links}"
     );
     let more = "network create --driver overlay --subnet 10.0.10.0/24 my-multi-host-network";

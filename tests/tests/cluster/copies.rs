@@ -138,6 +138,41 @@ fn an_older_backup_needs_a_choice_and_the_standby_can_still_be_had() -> Result<(
 }
 
 #[test]
+fn a_volume_is_not_forgotten_if_its_node_returns_during_the_prompt() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let mut cluster = Cluster::up(2, 1)?;
+    create_on(&cluster, "h2", "--on-silence keep")?;
+    add_row(&cluster, "db", "monday")?;
+    lose(&mut cluster, "h2")?;
+    let prompt = format!(
+        "mkfifo {dir}/answer
+        (swarm volume forget data <>{dir}/answer && echo exit 0 || echo exit $?) >{dir}/log 2>&1 &"
+    );
+    cluster.script("h1", &prompt)?;
+    cluster.wait_script("h1", &format!("grep 'y/N' {dir}/log"))?;
+    cluster.power_on("h2")?;
+    cluster.wait_ready_nodes("h1", 2)?;
+    cluster.script("h1", &format!("echo y >{dir}/answer"))?;
+    let log = cluster.wait_script("h1", &format!("grep -q '^exit' {dir}/log; cat {dir}/log"))?;
+    ensure!(
+        log.ends_with("exit 1")
+            && log.contains("data on h2, used by db.1")
+            && log.contains("volume data has changed since the plan was shown"),
+        "{log}"
+    );
+    ensure_rows(&cluster, "db", "h2", "monday")?;
+
+    lose(&mut cluster, "h2")?;
+    let forgotten = cluster.script("h1", "echo y | swarm volume forget data")?;
+    ensure!(
+        forgotten.contains("db.1 may start with an empty volume"),
+        "{forgotten}"
+    );
+    Ok(())
+}
+
+#[test]
 fn a_restore_ends_if_the_node_returns_and_fail_back_follows_a_promotion() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path().display();
@@ -160,7 +195,9 @@ fn a_restore_ends_if_the_node_returns_and_fail_back_follows_a_promotion() -> Res
     cluster.script("h1", &format!("echo y >{dir}/answer"))?;
     let log = cluster.wait_script("h1", &format!("grep -q '^exit' {dir}/log; cat {dir}/log"))?;
     ensure!(
-        log.ends_with("exit 1") && log.contains("keeps volume data on h2"),
+        log.ends_with("exit 1")
+            && log.contains("keeps volume data on h2")
+            && log.contains("has changed since the plan was shown"),
         "{log}"
     );
     ensure_rows(&cluster, "db", "h2", "monday tuesday")?;

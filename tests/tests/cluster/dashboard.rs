@@ -34,6 +34,11 @@ fn a_browser_shows_the_cluster_and_changes_it() -> Result<()> {
 }
 
 #[test]
+fn a_confirmation_applies_only_to_the_plan_that_it_showed() -> Result<()> {
+    run(&three_managers()?, &format!("confirmations.py {}", nginx()))
+}
+
+#[test]
 fn every_view_has_a_url_and_shows_a_stack() -> Result<()> {
     let pictures = std::env::var("SWARM_PICTURES").unwrap_or_default();
     let script = format!("views.py {} {} {pictures}", nginx(), busybox());

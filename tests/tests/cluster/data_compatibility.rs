@@ -65,6 +65,16 @@ const BINDINGS_AND_STANDBY: &str = "set -e
         --route host=shop.example,path=/api,port=80,tls-secret=tls,forward-auth=web:80,allow-preflight nginx
     swarm exec ledger.1 sh -c 'echo entry >/entries/first'
     SWARM_PASSPHRASE=sesame swarm backup schedule --every 24h --keep-daily 7 /var/lib/swarm/scheduled";
+/// Creates what level 15 stores: a kept volume for the `VOLUME` of a pushed image.
+const KEPT_VOLUME: &str = "set -e; cd $(mktemp -d -p /run)
+    mkdir files; ln -s usr/bin usr/lib usr/lib64 files
+    umoci init --layout layout; umoci new --image layout:1; umoci insert --image layout:1 files /
+    umoci config --image layout:1 --config.volume /journal
+    tar -C layout -c . | swarm image push --tag diary:1 -
+    swarm service create -q --name diary --mount type=bind,src=/usr,dst=/usr,ro \
+        --mount src=pages,dst=/pages diary:1 /bin/sleep infinity
+    swarm exec diary.1 /bin/sh -c 'echo line >/journal/first'
+    until swarm volume ls --all-nodes | grep diary.1.journal; do sleep 0.1; done";
 
 fn stored() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("cases/stored")
@@ -198,6 +208,8 @@ fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
             .newest_snapshot("h1")
             .with_context(|| format!("{archive} has no snapshot"))?;
         cluster.start("h1")?;
+        let is_migrated = format!("swarm info | grep 'Feature Level: {LEVEL}'");
+        cluster.wait_script("h1", &is_migrated)?;
         let before = cluster.host_sh("h1", "cat /var/lib/swarm/listed")?;
         let now = listed(&cluster, "h1")?;
         ensure!(before == now, "{archive}: {before}\nhas become\n{now}");
@@ -224,6 +236,9 @@ fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
         if level >= 14 {
             ensure_bindings_and_standby(&cluster)?;
         }
+        if level >= 15 {
+            cluster.wait_script("h1", "swarm exec diary.1 /bin/grep -x line /journal/first")?;
+        }
         if level >= 2 {
             // Published ports and previous specs are stored since level 2.
             cluster.host_sh("h1", "curl -fsS http://127.0.0.1:8081")?;
@@ -235,7 +250,7 @@ fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
         if level >= 5 {
             let runs = cluster.cli("h1", "service runs --format {{.State}} job")?;
             ensure!(runs == "complete\n", "{runs}");
-            cluster.cli("h1", "stack undo shop")?;
+            cluster.cli("h1", "stack rollback shop")?;
             let env = "{{.Spec.TaskTemplate.ContainerSpec.Env}}";
             let env = cluster.cli("h1", &format!("service inspect --format '{env}' shop_web"))?;
             ensure!(env.contains("A=1"), "{env}");
@@ -296,6 +311,7 @@ fn write() -> Result<()> {
     cluster.host_sh("h1", VOLUME_ROUTE_AND_IMAGE)?;
     cluster.host_sh("h1", RULES_AND_RECORDS)?;
     cluster.host_sh("h1", BINDINGS_AND_STANDBY)?;
+    cluster.host_sh("h1", KEPT_VOLUME)?;
     for number in 0..NETWORKS {
         create(&format!("n{number}"))?;
     }

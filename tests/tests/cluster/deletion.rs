@@ -27,7 +27,11 @@ fn a_volume_with_a_templated_name_is_kept_while_its_task_runs() -> Result<()> {
     cluster.expect("h1", &[(&removal, 0, "0"), (shown, 0, "data-1")])?;
 
     // A locked manager runs no agent, but its containers keep running.
+    let stored = "cat /var/lib/swarm/certificates/* | cksum";
+    let unlocked = cluster.script("h1", stored)?;
     cluster.cli("h1", "cluster update --autolock")?;
+    // A manager locks its key in the background.
+    cluster.wait_script("h1", &format!(r#"[ "$({stored})" != "{unlocked}" ]"#))?;
     let key = cluster.cli("h1", "unlock-key -q")?;
     cluster.kill("h1")?;
     cluster.start("h1")?;
@@ -174,4 +178,36 @@ fn a_directory_that_is_bound_at_dev_is_used_and_left_unchanged() -> Result<()> {
     let exec = "swarm run -d --name box -v /dev:/dev busybox sleep 1000 && swarm exec box head -c 3 /dev/zero | wc -c";
     let terminal = "swarm run --rm -t -v /dev:/dev busybox tty | grep -c '^/dev/pts/'";
     cluster.expect("h1", &[(exec, 0, "3"), (terminal, 0, "1")])
+}
+
+#[test]
+fn prune_keeps_the_volume_of_a_service_that_has_had_no_task() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let create = "swarm volume create archive; swarm volume create spare
+        swarm volume create kv-2
+        swarm service create -d --name kv --replicas 0 --mount 'src=kv-{{.Task.Slot}},dst=/data' busybox
+        swarm service create -d --name nightly --mode replicated-job --schedule '0 3 29 2 *' \
+            --mount src=archive,dst=/data busybox true";
+    cluster.script("h1", create)?;
+    cluster.wait_script("h1", "swarm volume inspect archive | grep nightly")?;
+    cluster.wait_script("h1", "swarm volume inspect kv-2 | grep ReservedFor")?;
+    cluster.cli("h1", "volume prune --all --force")?;
+    assert_eq!(cluster.script("h1", "swarm volume ls -q")?, "archive\nkv-2");
+    cluster.cli("h1", "service rm nightly")?;
+    let prune = "swarm volume prune --all --force | grep archive";
+    cluster.wait_script("h1", prune).map(drop)
+}
+
+#[test]
+fn a_confirmed_prune_keeps_a_volume_that_was_restored_during_its_prompt() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let script = "cd /run/swarm; swarm volume create data; swarm volume backup -o data.backup data
+        mkfifo answer; exec 3<>answer
+        script -qec 'swarm volume prune --all' /dev/null <&3 >shown & prune=$!
+        until grep -q y/N shown; do kill -0 $prune; sleep 0.1; done
+        swarm volume restore --replace data data.backup
+        echo y >&3
+        if wait $prune; then exit 1; fi
+        grep 'has changed' shown; swarm volume inspect data";
+    cluster.script("h1", script).map(drop)
 }

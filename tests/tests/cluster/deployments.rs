@@ -119,7 +119,7 @@ fn a_failed_job_fails_its_retry_too_and_an_undo_waits() -> Result<()> {
         1,
         &["retry after a failure", "    no such table"],
     )?;
-    cluster.cli("h1", "stack undo --detach=false --timeout 1m shop")?;
+    cluster.cli("h1", "stack rollback --detach=false --timeout 1m shop")?;
     assert_eq!(
         outcomes(&cluster)?,
         ["succeeded", "failed", "failed", "succeeded"]

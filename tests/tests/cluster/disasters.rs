@@ -107,7 +107,11 @@ fn a_lost_node_is_restored_and_its_return_changes_nothing() -> Result<()> {
     cluster.script_fails("h1", &restore, "node h3 is Ready")?;
     cluster.power_off("h3")?;
     cluster.wait_script("h1", "swarm node ls | grep h3 | grep Down")?;
-    cluster.script_fails("h1", &format!("{restore}/empty -y"), "has no backup in")?;
+    cluster.script_fails(
+        "h1",
+        &format!("{restore}/empty -y"),
+        "last backup of volume db on h3",
+    )?;
     cluster.script_fails("h1", &format!("echo n | {restore}"), "nothing was restored")?;
     cluster.script("h1", "swarm node update --availability pause h2")?;
     for flag in ["--dry-run", "--yes"] {

@@ -172,10 +172,23 @@ fn a_stack_moves_in_from_docker_swarm_and_back() -> Result<()> {
     let why = "grep 'at /scratch on h2.*--leave-anonymous-volumes' said";
     sh(cluster, "h1", &format!("{refused}; {why}; {untouched}"))?;
 
+    // A confirmation does not cover a service that has changed during the prompt.
+    let changed = r"
+        : >said
+        {
+            until grep -q 'y/N\|^exit' said; do sleep 0.1; done
+            docker service update -d --label-add late=1 shop_db >&2
+            printf 'y\ny\n'
+        } | { swarm import --leave-anonymous-volumes shop || echo exit $?; } >said 2>&1
+        grep 'has changed since the plan was shown' said
+        grep -x 'exit 1' said
+        docker service update -d --label-rm late shop_db";
+    sh(cluster, "h1", &format!("{changed}; {untouched}"))?;
+
     sh(
         cluster,
         "h1",
-        "swarm import --yes --leave-anonymous-volumes shop >said; grep 'Pulling image.*postgres.* on h3' said",
+        r"printf 'y\ny\n' | swarm import --leave-anonymous-volumes shop >said; grep 'Pulling image.*postgres.* on h3' said",
     )?;
     expect_serving(cluster, "swarm", 1000)?;
     let key = sh(
@@ -216,7 +229,7 @@ fn a_stack_moves_in_from_docker_swarm_and_back() -> Result<()> {
 
     let plan = "swarm import --revert --dry-run --format json shop | jq -e '.RemoveHere[0]'";
     sh(cluster, "h1", plan)?;
-    sh(cluster, "h1", "swarm import --yes --revert shop")?;
+    sh(cluster, "h1", "echo y | swarm import --revert shop")?;
     expect_serving(cluster, "docker", 1000)?;
     let constraints =
         "docker service inspect -f '{{.Spec.TaskTemplate.Placement.Constraints}}' shop_db";

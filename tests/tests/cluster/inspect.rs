@@ -16,6 +16,7 @@ const EXTENSIONS: &[&str] = &[
     "info.CertificateExpires",
     "info.DataPathAddr",
     "info.FeatureLevel",
+    "network.Options.encrypted",
     "network.Policy",
     "network.Services.*.PortConfigs",
     "node.Description.DataPathAddr",
@@ -72,7 +73,7 @@ swarm service create -d --name all --replicas 0 --network name=open,alias=every 
     --mount type=bind,source=/etc,target=/in,readonly --mount type=volume,source=data,target=/data \
     --mount type=tmpfs,target=/scratch,tmpfs-size=2m --secret password --config settings \
     --health-cmd true --health-interval 5s --health-retries 2 --host elsewhere:192.0.2.7 \
-    --dns-search example.test --cap-drop NET_RAW --ulimit nofile=1000:2000 --oom-score-adj 300 \
+    --dns-search example.test --ulimit nofile=1000:2000 --oom-score-adj 300 \
     --sysctl net.ipv4.ip_unprivileged_port_start=0 --shm-size 8m --security-opt no-new-privileges \
     --pull missing --privileged --device /dev/null:/dev/nothing --log-driver json-file --on-silence stop:5s \
     --limit-cpu 0.25 --limit-memory 48M --limit-pids 40 --reserve-memory 16M --generic-resource ssd=1 \
@@ -82,7 +83,7 @@ swarm service create -d --name all --replicas 0 --network name=open,alias=every 
 swarm service update -d --env-add B=2 all
 swarm service create -d --name scaled --replicas 1..2 --scale-cpu 0.5 --init busybox sleep 1000
 swarm service create -d --name nightly --mode replicated-job --schedule '0 3 * * *' busybox true
-swarm service create -q --name once --mode global-job busybox true
+swarm service create -q --name once --mode global-job --cap-drop NET_RAW busybox true
 docker service create -d --no-resolve-image --name foreign --replicas 0 --network host busybox
 echo 'services: {db: {image: busybox, deploy: {replicas: 0}},
     app: {image: busybox, deploy: {replicas: 0}, depends_on: [db]}}' >/etc/swarm/shop.yml

@@ -269,6 +269,8 @@ fn init_flags_set_addresses_ports_and_pools() -> Result<()> {
     cluster.client("h1", "a", "h1", "n1")?;
     cluster.client("h1", "b", "h2", "n1")?;
     cluster.sh("h2", "b.1", "ping -c 1 -W 2 tasks.a")?;
+    cluster.cli("h1", "cluster update --encrypt-overlays=false")?;
+    cluster.sh("h2", "b.1", "ping -c 1 -W 2 tasks.a")?;
     let peers = cluster.host_sh(
         "h2",
         "for f in /run/swarm/netns/net-*; do nsenter --net=$f bridge fdb show | grep -o 'dst [0-9.]*'; done",

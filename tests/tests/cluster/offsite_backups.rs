@@ -143,6 +143,10 @@ fn a_failed_upload_costs_no_earlier_backup_and_damage_is_named() -> Result<()> {
     let list = "swarm backup ls --format '{{.ID}} {{.Size}}' s3://backups/once";
     let before = run(list)?;
     ensure!(before.lines().count() == 2, "{before}");
+    for command in ["backup ls", "backup verify", "volume restore --all"] {
+        let mistyped = format!("swarm {command} s3://backups/onc");
+        fails(&mistyped, "the bucket has nothing at that path")?;
+    }
 
     fails(
         &format!("AWS_ACCESS_KEY_ID=nobody {back_up}"),

@@ -103,7 +103,7 @@ fn a_renamed_service_waits_for_its_former_task() -> Result<()> {
     expect_log(&cluster, "shop_db", "<")?;
     deploy("shop", "postgres")?;
     expect_log(&cluster, "shop_postgres", "<><")?;
-    cluster.cli("h1", "stack undo -d shop")?;
+    cluster.cli("h1", "stack rollback -d shop")?;
     expect_log(&cluster, "shop_db", "<><><")?;
     cluster.cli("h1", "service rm shop_db")?;
     deploy("store", "db")?;

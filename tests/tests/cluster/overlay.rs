@@ -35,7 +35,7 @@ fn a_container_reaches_a_service_on_other_hosts_by_name() -> Result<()> {
     let addr = cluster.sh("h3", "client.1", "ip addr")?;
     let eth0 = section(&addr, "eth0").context("no eth0")?;
     let eth1 = section(&addr, "eth1").context("no eth1")?;
-    ensure!(eth0.contains("mtu 1450"), "{eth0}");
+    ensure!(eth0.contains("mtu 1370"), "{eth0}");
     let ip = word_after(eth0, "inet ").context("no address on eth0")?;
     let (ip, prefix) = ip.split_once('/').context("no prefix length")?;
     ensure!(prefix == "24", "{eth0}");
@@ -105,7 +105,7 @@ fn a_container_reaches_a_service_on_other_hosts_by_name() -> Result<()> {
 
 #[test]
 fn nothing_is_flooded_and_no_arp_leaves_the_host() -> Result<()> {
-    let cluster = Cluster::up(3, 1)?;
+    let cluster = Cluster::unencrypted(3, 1)?;
     cluster.cli("h1", "network create --driver overlay quiet")?;
     let mut captures = Vec::new();
     for host in ["h1", "h2", "h3"] {
@@ -350,7 +350,9 @@ fn trace(cluster: &Cluster, host: &str) -> Result<Trace> {
             .collect())
     };
     Ok(Trace {
-        namespaces: lines("ls /run/swarm/netns 2>/dev/null || true")?,
+        namespaces: lines(
+            "ls /run/swarm/netns 2>/dev/null; ls /run/swarm/mesh | grep -x -e plain -e encrypted || true",
+        )?,
         links: lines(
             "ip -o link show type vxlan; ip -o link show type veth | grep -v 'eth0@' || true",
         )?,

@@ -5,7 +5,13 @@ use swarm_tests::operator::{Selection, app};
 
 #[test]
 fn the_reference_application_survives_a_random_operator() -> Result<()> {
-    let kinds = ["outage", "start-first", "reboot", "crash-without-manager"];
+    let kinds = [
+        "outage",
+        "start-first",
+        "reboot",
+        "crash-without-manager",
+        "failed-writeback",
+    ];
     let summary = app::run(
         &Selection::new(1, &kinds),
         kinds.len(),

@@ -14,7 +14,7 @@ use crate::support::Commands as _;
 const SWITCH: &str = "172.30.99.254";
 
 /// Starts a registry with tokens on the switch. Its self-signed certificate is in each host's `certs.d`.
-fn public_registry(cluster: &Cluster) -> Result<Registry> {
+pub(crate) fn public_registry(cluster: &Cluster) -> Result<Registry> {
     let netns = cluster.switch_netns()?;
     let bind = std::thread::spawn(move || -> Result<TcpListener> {
         setns(netns, CloneFlags::CLONE_NEWNET)?;

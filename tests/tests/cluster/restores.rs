@@ -332,3 +332,60 @@ fn a_copy_that_is_newer_than_the_backup_is_restored_and_a_diverged_one_is_kept()
     cluster.script("h1", adopt)?;
     ensure_rows(&cluster, "db", "h3", "morning afternoon evening")
 }
+
+#[test]
+fn a_location_that_lacks_the_recorded_backup_does_not_yield_older_data() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let mut cluster = Cluster::up(3, 1)?;
+    create(&cluster, "db", "--constraint node.hostname==h2")?;
+    cluster.cli(
+        "h1",
+        "service update -q --constraint-rm node.hostname==h2 --constraint-add node.role==worker db",
+    )?;
+    add_row(&cluster, "db", "morning")?;
+    cluster.cli("h1", "volume move db h3")?;
+    add_row(&cluster, "db", "evening")?;
+    cluster.script(
+        "h1",
+        &format!(
+            "mkdir {dir}/empty; swarm backup create {dir}/state/
+            swarm volume create --label swarm.backup=false cache"
+        ),
+    )?;
+
+    // A schedule does not lose a volume that only its name has included.
+    let schedule = format!("swarm backup schedule --every 6h {dir}/all");
+    cluster.wait_script("h1", "swarm volume ls --all-nodes | grep cache")?;
+    cluster.script_fails("h1", &format!("{schedule} --volume cahce"), "volume cahce")?;
+    cluster.script("h1", &format!("{schedule} --volume cache"))?;
+    cluster.script_fails("h1", &schedule, "not backed up by default (cache)")?;
+    cluster.script(
+        "h1",
+        &format!(
+            "swarm backup schedule --off; {schedule} --keep 14 --keep-daily 0 --keep-weekly 0"
+        ),
+    )?;
+    cluster.wait_output("h1", "status", "(oldest volume: ")?;
+
+    cluster.power_off("h3")?;
+    cluster.wait_script("h1", "swarm node ls | grep 'h3 *Down'")?;
+    for (location, cause) in [
+        ("typo", "No such file"),
+        ("empty", "last backup of volume db on h3"),
+        (
+            "state",
+            "to use the newer data, run `swarm volume restore db",
+        ),
+    ] {
+        for command in ["node restore --dry-run h3", "node restore --yes h3"] {
+            cluster.script_fails("h1", &format!("swarm {command} {dir}/{location}"), cause)?;
+        }
+    }
+    let all = format!("swarm volume restore --all {dir}/state");
+    cluster.script_fails("h1", &all, "last backup of volume db on h3")?;
+    let unscheduled = "swarm backup schedule --off; swarm node restore -y h3";
+    cluster.script_fails("h1", unscheduled, "may be newer")?;
+    cluster.script("h1", &format!("swarm node restore -y h3 {dir}/all"))?;
+    ensure_rows(&cluster, "db", "h2", "morning evening")
+}

@@ -1,4 +1,4 @@
-//! What real clients and the kernel show of releases: kept digests, rollbacks of jobs, and task layers.
+//! What real clients show of releases: kept digests, and rollbacks of jobs.
 
 use anyhow::{Result, ensure};
 use swarm_tests::cluster::{Cluster, busybox};
@@ -62,18 +62,6 @@ fn a_docker_client_waits_for_scaling_and_not_for_a_job_that_is_rolled_back() -> 
         swarm service update -q --force web
         docker service scale web=2
         swarm service ls --filter name=web | grep 2/2"
-    );
-    cluster.script("h1", &script).map(drop)
-}
-
-#[test]
-fn only_a_tasks_layer_is_never_synced() -> Result<()> {
-    let (cluster, image) = (Cluster::up(1, 1)?, busybox());
-    let program = "grep '^overlay / ' /proc/mounts";
-    let script = format!(
-        "docker service create -q --name job --mode replicated-job {image} {program}
-        docker service logs job | grep volatile
-        docker run {image} {program} | grep -v volatile"
     );
     cluster.script("h1", &script).map(drop)
 }

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::acme_ca::Ca;
-use swarm_tests::cluster::busybox;
+use swarm_tests::cluster::{WAIT_TIMEOUT, busybox};
 use swarm_tests::engine::Engine;
 use swarm_tests::machines::Machines;
 use swarm_tests::visitor::Visitor;
@@ -146,11 +147,13 @@ fn the_context_outlives_its_first_manager(lab: &Machines) -> Result<()> {
     );
     lab.cluster
         .script("h2", &format!("swarm create --name box {}", busybox()))?;
-    lab.prints(
-        "! swarm cp compose.yaml box:/",
-        "box is a standalone container on ssh://",
-    )?;
-    Ok(())
+    // On a busy machine, the login to the second manager may time out too.
+    wait_until(WAIT_TIMEOUT, "the container's node is named", || {
+        let advice = "box is a standalone container on ssh://";
+        lab.prints("! swarm cp compose.yaml box:/", advice)
+            .map(Some)
+    })
+    .map(drop)
 }
 
 #[test]

@@ -103,17 +103,17 @@ fn node_add_prints_the_missing_firewall_rules_before_any_change() -> Result<()> 
         r"cd /usr/local/bin; printf '#!/bin/sh\necho Status: active' >ufw; chmod +x ufw",
     )?;
     block("h1", "443, 2377")?;
-    block("h2", "2377, 4789")?;
+    block("h2", "2377, 4789, 4790")?;
     let rule = format!("ufw allow from {} to any port", lab.cluster.addr("h2")?);
     let text = lab.prints(
         "! swarm node add a.example b.example",
         &format!("{rule} 2377 proto tcp"),
     )?;
-    for part in ["ufw allow 443/tcp", "b.example: UDP port 4789", "provider"] {
+    for part in ["ufw allow 443/tcp", "b.example: UDP port 4790", "provider"] {
         ensure!(text.contains(part), "{text}");
     }
     ensure!(
-        !text.contains("4790") && !text.contains("b.example: TCP"),
+        !text.contains("4789") && !text.contains("b.example: TCP"),
         "{text}"
     );
     lab.cluster.script("h1", "[ ! -e /usr/local/bin/swarmd ]")?;
@@ -128,29 +128,26 @@ fn node_add_prints_the_missing_firewall_rules_before_any_change() -> Result<()> 
         "ip link add held type vxlan id 1 dstport 4789; ip link set held up || true",
     )?;
     let add = "swarm -H ssh://a.example node add b.example";
-    let text = lab.prints(add, &format!("{rule} 4790 proto udp"))?;
+    let text = lab.prints(&format!("! {add}"), &format!("{rule} 4790 proto udp"))?;
     ensure!(!text.contains("4789"), "{text}");
+    lab.prints(
+        &format!("{add} --skip-port-test"),
+        "UDP port 4790 is blocked",
+    )?;
+    block("h1", "443")?;
     assert_eq!(logins(&lab, &add.replace("b.example", "c.example"))?, 1);
     Ok(())
 }
 
 #[test]
-fn node_add_says_that_a_public_machine_does_not_encrypt_overlays_in_use() -> Result<()> {
+fn node_add_encrypts_a_new_cluster_and_does_not_change_an_existing_one() -> Result<()> {
     let mut lab = Machines::up()?;
-    let public = "198.51.100.2";
-    lab.cluster
-        .script("h1", &format!("ip route add {public} dev eth0"))?;
-    lab.cluster
-        .script("h2", &format!("ip addr add {public} dev eth0"))?;
     lab.run("swarm node add a.example")?;
     lab.env += "; export SWARM_HOST=ssh://a.example";
-    lab.run(&format!(
-        "swarm service create -q --update-monitor 1s --init --name web -p 8080:80 {} httpd -f",
-        busybox()
-    ))?;
-    let add = format!("swarm node add --advertise-addr {public} b.example");
-    let remedy = "run `swarm cluster update --encrypt-overlays";
-    lab.prints(&format!("! {add} --encrypt-overlays"), remedy)?;
-    lab.prints(&add, &format!("unencrypted: {remedy}"))?;
+    lab.prints("swarm info", "Overlay Encryption: on")?;
+    lab.prints(
+        "! swarm node add --encrypt-overlays=false b.example",
+        "run `swarm cluster update --encrypt-overlays=false`",
+    )?;
     Ok(())
 }

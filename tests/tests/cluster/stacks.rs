@@ -82,7 +82,7 @@ fn stack_starts_in_order_and_is_updated_and_undone_as_a_whole() -> Result<()> {
         code == Some(0) && changes.iter().all(|change| output.contains(change)),
         "{output}"
     );
-    let (code, output) = stack("undo shop")?;
+    let (code, output) = stack("rollback shop")?;
     ensure!(
         code == Some(0) && output.contains("Updating service shop_web (env)"),
         "{output}"
@@ -147,7 +147,8 @@ fn typical_published_stacks_work() -> Result<()> {
     for name in &names {
         let check = format!("cd /run/swarm/stacks/{name} && bash -eo pipefail check >&2");
         wait_until(
-            WAIT_TIMEOUT * 2,
+            // All stacks start at once, so the first one may wait for the work of all.
+            WAIT_TIMEOUT * 7,
             &format!("the stack {name} does its work"),
             || cluster.host_sh("h1", &check).map(Some),
         )

@@ -59,16 +59,16 @@ fn readme_links_every_page() {
 }
 
 #[test]
-fn only_the_compatibility_page_names_the_commits_of_releases() {
-    let compatibility = root().join("docs/reference/compatibility.md");
-    let text = read(&compatibility);
+fn only_the_page_on_upgrades_names_the_commits_of_releases() {
+    let upgrades = root().join("docs/upgrades.md");
+    let text = read(&upgrades);
     let commit = Regex::new("`([0-9a-f]{7})[0-9a-f]*`").unwrap();
     let commits: Vec<_> = commit.captures_iter(&text).collect();
     assert!(!commits.is_empty(), "no commits found");
     let mut found = pages();
     found.retain(|page| {
         let text = read(page);
-        *page != compatibility && commits.iter().any(|commit| text.contains(&commit[1]))
+        *page != upgrades && commits.iter().any(|commit| text.contains(&commit[1]))
     });
     assert!(found.is_empty(), "use release numbers in {found:#?}");
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use swarm_proto::ContainerId;
+use swarm_proto::hidden::program_name;
 use swarm_proto::v1::{Container, ContainerPhase, MountType};
 use swarm_runtime::image_service::Images;
 use swarm_runtime::standalone::{
@@ -37,8 +38,8 @@ impl Containers {
     /// Fails if the container is not running or is paused.
     pub async fn exec_create(&self, reference: &str, exec: NewExec) -> Result<String> {
         let view = self.running(reference, "exec")?;
-        let command = exec.config.command.join(" ");
-        if command.is_empty() {
+        let action = format!("exec_create: {}", program_name(&exec.config.command));
+        if exec.config.command.join(" ").is_empty() {
             return Err(ContainerError::invalid("No exec command specified"));
         }
         let id = self
@@ -46,8 +47,7 @@ impl Containers {
             .execs
             .add(view.owner.clone(), view.docker_id.clone(), exec);
         let more = [("execID", id.clone())];
-        self.0
-            .emit(&view.container, format!("exec_create: {command}"), &more);
+        self.0.emit(&view.container, action, &more);
         Ok(id)
     }
 
@@ -69,7 +69,7 @@ impl Containers {
         config.detached = detached;
         config.tty = config.tty.map(|known| size.unwrap_or(known));
         let more = [("execID", id.to_owned())];
-        let action = format!("exec_start: {}", config.command.join(" "));
+        let action = format!("exec_start: {}", program_name(&config.command));
         let session = match self.0.runtime.exec(&exec.owner, config).await {
             Ok(session) => session,
             Err(error) => {

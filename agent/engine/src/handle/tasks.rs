@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_proto::v1::{ContainerPhase, RestartCondition};
+use swarm_proto::v1::ContainerPhase;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 use tokio::time::timeout;
 
@@ -134,12 +134,6 @@ impl Containers {
         if task.is_one_off() {
             return Err(ContainerError::conflict(format!(
                 "cannot restart container {reference}: its task runs only once; stop it, and run it again"
-            )));
-        }
-        // Only such a task proves that no older manager can lead, which would leave the slot empty.
-        if task.policy().condition() == RestartCondition::None && !task.named_like_container {
-            return Err(ContainerError::conflict(format!(
-                "cannot restart container {reference}: its task has the restart condition none, and began before all nodes were upgraded; use `docker service update --force`"
             )));
         }
         let tasks = self.0.registry.tasks().into_iter();

@@ -157,8 +157,23 @@ impl Containers {
         volume_removal::release(&self.0, &owner.as_str().into()).await;
     }
 
-    /// Removes the unused volumes for which `chosen` returns true. Keeps those that are reserved,
-    /// part of a move, or missing, and as in Docker those with options or a plugin.
+    /// Lists the unused volumes that pruning may remove. Omits those that are reserved, part of a
+    /// move, or missing, and as in Docker those with options or a plugin.
+    ///
+    /// # Errors
+    /// Fails if the users of the volumes cannot be determined.
+    pub async fn prunable_volumes(&self) -> Result<Vec<VolumeView>> {
+        volume_removal::refresh_users(&self.0).await?;
+        let mut volumes = self.volumes();
+        volumes.retain(|view| {
+            // The disk of a missing volume may come back.
+            let is_kept = !is_prunable(&view.volume) || (view.missing && !view.volume.anonymous);
+            !is_kept && view.used_by.is_empty()
+        });
+        Ok(volumes)
+    }
+
+    /// Removes those of [`Self::prunable_volumes`] for which `chosen` returns true.
     ///
     /// # Errors
     /// Fails if a volume cannot be removed.
@@ -166,12 +181,9 @@ impl Containers {
         &self,
         chosen: impl Fn(&VolumeView) -> bool + Send + Sync,
     ) -> Result<Pruned> {
-        volume_removal::refresh_users(&self.0).await?;
         let mut pruned = Pruned::default();
-        for view in self.volumes() {
-            // The disk of a missing volume may come back.
-            let is_kept = !is_prunable(&view.volume) || (view.missing && !view.volume.anonymous);
-            if is_kept || !view.used_by.is_empty() || !chosen(&view) {
+        for view in self.prunable_volumes().await? {
+            if !chosen(&view) {
                 continue;
             }
             let name = view.volume.name.clone();

@@ -5,9 +5,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::ContainerId;
-use swarm_proto::v1::{MountType, Task, Volume};
 
-use super::spec::{container_spec, volume_name};
 use crate::shared::Shared;
 use crate::volume_removal::{self, Reason};
 use crate::volumes::retained_for;
@@ -19,27 +17,6 @@ pub(super) fn tasks(shared: &Shared) -> BTreeSet<String> {
         .filter_map(retained_for)
         .map(str::to_owned)
         .collect()
-}
-
-/// Ties to a task the anonymous volumes that an older swarmd created for it.
-pub(super) async fn adopt(shared: &Shared, task: &Task) {
-    let mounts = container_spec(task)
-        .into_iter()
-        .flat_map(|spec| &spec.mounts);
-    let unnamed =
-        mounts.filter(|mount| mount.r#type() == MountType::Volume && mount.source.is_empty());
-    let names: Vec<String> = unnamed.map(|mount| volume_name(task, mount)).collect();
-    for name in names {
-        // A volume with an owner has been mounted by name, and so was detached on purpose.
-        let is_untied = |volume: Volume| {
-            volume.anonymous && volume.created_for.is_empty() && volume.ownership.is_none()
-        };
-        if shared.volumes.get(&name).is_ok_and(is_untied)
-            && let Err(error) = shared.volumes.set_created_for(&name, &task.id).await
-        {
-            tracing::warn!(volume = name, %error, "cannot record the task of an anonymous volume");
-        }
-    }
 }
 
 /// Deletes the anonymous volumes of these ended tasks, or detaches those that are in use.

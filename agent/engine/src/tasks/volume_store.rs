@@ -10,10 +10,10 @@ use swarm_proto::{rehearsal, standby};
 use swarm_runtime::RuntimeError;
 use swarm_sys::owner::Owner;
 
-use super::retention;
 use super::spec::volume_name;
 use super::view::{TaskView, event_actions, oom_kills, phase, view_of_task};
 use super::volumes::TaskVolumes;
+use super::{migrations, retention};
 use crate::copies::VolumeCopies;
 use crate::error::ContainerError;
 use crate::handle::Containers;
@@ -159,9 +159,8 @@ impl TaskVolumes for Containers {
     }
 
     async fn adopt(&self, tasks: &[Arc<Task>]) {
-        ownership::derive(self.shared(), tasks).await;
+        migrations::run(self.shared(), tasks).await;
         for task in tasks {
-            retention::adopt(self.shared(), task).await;
             for mount in task.named_volumes().filter(|_| !task.isolated) {
                 if let Err(error) = self.shared().volumes.unmark(&mount.source).await {
                     tracing::warn!(%error, "cannot remove a rehearsal's mark from a volume");

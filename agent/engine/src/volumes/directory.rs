@@ -220,9 +220,9 @@ pub(super) fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<(
     sync(dir)
 }
 
-/// Creates a directory that only root can list, and its parents.
+/// Creates a directory that only root can enter, and its parents.
 pub(super) fn create_private_dir(dir: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o711).create(dir)
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
 /// Returns the names in a directory; none if it cannot be read.

@@ -71,9 +71,8 @@ impl Options {
             return Ok(());
         }
         self.mount_new(at).map_err(|error| {
-            let (kind, device) = (&self.kind, remote::masked(&self.device));
-            let text =
-                format!("failed to mount local volume: type {kind}, device {device}: {error}");
+            // Every reader sees a task's error, so it quotes no option.
+            let text = format!("failed to mount local volume: {error}; check its driver options");
             io::Error::new(error.kind(), text)
         })
     }

@@ -334,21 +334,32 @@ impl Plugins {
     }
 }
 
-/// Masks the passwords and keys from a volume's options in a plugin's error message.
+/// Masks the values of a volume's options in a plugin's error message.
 fn redact(mut error: PluginError, volume: &Volume) -> PluginError {
     let PluginError::Refused { message, .. } = &mut error else {
         return error;
     };
-    for (key, value) in &volume.options {
+    for value in volume.options.values() {
         // An option's value may be a list of further options, as in "o=username=a,password=b".
         let nested = value.split(',').filter_map(|word| word.split_once('='));
-        for (key, value) in std::iter::once((key.as_str(), value.as_str())).chain(nested) {
-            let key = key.to_lowercase();
-            let words = ["pass", "secret", "token", "key"];
-            if !value.is_empty() && words.iter().any(|word| key.contains(word)) {
-                *message = message.replace(value, "********");
-            }
+        for value in std::iter::once(value.as_str()).chain(nested.map(|(_, value)| value)) {
+            *message = without_word(message, value);
         }
     }
     error
+}
+
+/// Masks `value` where it is not a part of a longer word, so that "1" leaves "10" readable.
+fn without_word(text: &str, value: &str) -> String {
+    let (mut masked, mut copied) = (String::new(), 0);
+    for (start, _) in text.match_indices(value).filter(|_| !value.is_empty()) {
+        let end = start + value.len();
+        if !text[..start].ends_with(char::is_alphanumeric)
+            && !text[end..].starts_with(char::is_alphanumeric)
+        {
+            masked.extend([&text[copied..start], "********"]);
+            copied = end;
+        }
+    }
+    masked + &text[copied..]
 }

@@ -82,17 +82,6 @@ pub(super) fn resolve(host: &str) -> io::Result<IpAddr> {
     Ok(found.ip())
 }
 
-/// Hides the credentials in a device such as "//user:password@host/share".
-pub(super) fn masked(device: &str) -> String {
-    match device.rsplit_once('@') {
-        Some((credentials, rest)) if credentials.contains(':') => {
-            let start = if device.starts_with("//") { "//" } else { "" };
-            format!("{start}********@{rest}")
-        }
-        _ => device.to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -128,11 +117,5 @@ mod tests {
             let given = with_address(kind, device, options, resolve);
             assert_eq!(given.unwrap(), expected, "{device}");
         }
-    }
-
-    #[test]
-    fn credentials_in_a_device_are_masked() {
-        assert_eq!(masked("//me:p@ss@nas/share"), "//********@nas/share");
-        assert_eq!(masked("nas:/export"), "nas:/export");
     }
 }

@@ -83,7 +83,6 @@ async fn basic_authentication_follows_its_secret_and_fails_closed() {
     assert_has(&ask(&site, "ann:a:b").await, &[" 503 "]);
     // No password is asked for without TLS.
     let challenge = get("/.well-known/acme-challenge/a", "");
-    site.configure(|it| it.challenges = Some(Default::default()));
     assert_has(&site.ask_plain(&challenge).await, &[" 308 "]);
     for (password, former) in [("a:b", ""), ("new", "a:b")] {
         let hash = bcrypt::hash_with_salt(password, 4, [1; 16]).unwrap();

@@ -1,7 +1,5 @@
 //! What works through a published port works through a route.
 
-use swarm_proto::v1::OpenChallenges;
-
 use super::*;
 
 #[tokio::test]

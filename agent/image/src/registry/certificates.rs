@@ -66,7 +66,9 @@ impl Certificates {
             Err(err) if is_absent(&err) => return Ok(()),
             Err(err) => return Err(CertificateFileError::Directory(dir.to_owned(), err)),
         };
-        let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+        let paths: io::Result<Vec<PathBuf>> = entries.map(|entry| Ok(entry?.path())).collect();
+        let mut paths =
+            paths.map_err(|err| CertificateFileError::Directory(dir.to_owned(), err))?;
         paths.sort();
         for path in paths {
             match path.extension().and_then(|it| it.to_str()) {

@@ -8,12 +8,12 @@ use swarm_sys::byte_stream::{ByteStream, packed};
 use super::ImageService;
 use super::lookup::{NamedImage, find};
 use crate::error::{ImageError, blocking};
+use crate::exportable::Exportable;
 use crate::model::rebuilt_warning;
 use crate::progress::{Progress, ProgressSender, ProgressStream};
 use crate::push::{Push, PushError};
 use crate::reference::{familiar, parse, repository_of};
 use crate::registry::Repository;
-use crate::repack::Exportable;
 use crate::save::ArchiveWriter;
 use crate::store::{ImageRecord, ImageStore};
 

@@ -7,10 +7,22 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use swarm_sys::writeback::{skip_past_errors, unsynced_bytes};
+
 /// Unsynced bytes of other workloads that a sync of the file system may write too.
 const FOREIGN_MAX: u64 = 64 << 20;
 /// Number of files that are synced at once, so that they share the commits of the journal.
 const THREADS: usize = 16;
+
+/// Opens a new directory for [`tree`]. An earlier write error of another file then does not fail
+/// that call, unless skipping it would take other workloads' writes along.
+pub(crate) fn open(dir: &Path) -> io::Result<File> {
+    let handle = File::open(dir)?;
+    if unsynced_bytes() <= FOREIGN_MAX {
+        skip_past_errors(&handle);
+    }
+    Ok(handle)
+}
 
 /// Syncs the directory `dir` with all that is below it. `handle` is that directory, opened before the
 /// first write.
@@ -36,21 +48,6 @@ pub(crate) fn download(file: &File, own: u64) -> io::Result<()> {
         return file.sync_data();
     }
     Ok(nix::unistd::syncfs(file)?)
-}
-
-/// Returns the bytes that the host has yet to write to any disk, or 0 if that is unknown.
-fn unsynced_bytes() -> u64 {
-    unsynced_in(&fs::read_to_string("/proc/meminfo").unwrap_or_default())
-}
-
-fn unsynced_in(meminfo: &str) -> u64 {
-    let kibibytes = meminfo.lines().filter_map(|line| {
-        let value = line
-            .strip_prefix("Dirty:")
-            .or(line.strip_prefix("Writeback:"))?;
-        value.split_whitespace().next()?.parse::<u64>().ok()
-    });
-    kibibytes.sum::<u64>().saturating_mul(1024)
 }
 
 /// Returns `root` with the directories and regular files below it, and the size of those files.
@@ -89,12 +86,6 @@ fn sync_each(paths: &[PathBuf]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn dirty_pages_and_those_being_written_are_unsynced() {
-        let meminfo = "MemFree: 9 kB\nDirty:   3 kB\nWriteback:  1 kB\nWritebackTmp: 7 kB\n";
-        assert_eq!((unsynced_in(meminfo), unsynced_in("")), (4096, 0));
-    }
 
     #[test]
     fn every_file_and_directory_is_synced_and_nothing_else_is_opened() {

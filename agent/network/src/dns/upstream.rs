@@ -52,9 +52,10 @@ impl ResolvConfCache {
             .map(|meta| (meta.ino(), meta.mtime(), meta.mtime_nsec(), meta.len()))
             .ok();
         if now != self.seen
-            && let Ok(text) = fs::read_to_string(&self.path)
+            && let Ok(data) = fs::read(&self.path)
         {
-            self.conf = Rc::new(ResolvConf::parse(&text));
+            // A comment in another encoding must not hide the servers.
+            self.conf = Rc::new(ResolvConf::parse(&String::from_utf8_lossy(&data)));
             self.seen = now;
         }
         Rc::clone(&self.conf)

@@ -1,4 +1,4 @@
-//! Finds the lost tasks: those that this node cannot reach, and the managers no longer count on.
+//! Finds the lost tasks: those that do not respond to this node, and the managers no longer count on.
 //!
 //! Either alone proves too little. A node that is down may still serve, and an unreachable task
 //! without a successor may return with its connections intact.
@@ -23,19 +23,37 @@ fn rows(table: &NetworkView) -> impl Iterator<Item = &EndpointEntry> {
     table.endpoints.values().map(|row| &**row)
 }
 
-/// The endpoints that left a table while they were unreachable, until their addresses are reused.
+/// Whether the task is on a down node and has been told to stop, so that it cannot stay.
+pub fn is_given_up(row: &EndpointEntry) -> bool {
+    row.expendable && row.draining
+}
+
+/// What this node has found not to respond.
+#[derive(Clone, Copy, Debug)]
+pub struct Silent<'a> {
+    /// The nodes that are unreachable.
+    pub nodes: &'a BTreeSet<NodeId>,
+    /// The tasks that hang, although their nodes are reachable.
+    pub tasks: &'a BTreeSet<TaskId>,
+}
+
+impl Silent<'_> {
+    pub fn contains(&self, row: &EndpointEntry) -> bool {
+        self.nodes.contains(row.node_id.as_str()) || self.tasks.contains(row.task_id.as_str())
+    }
+}
+
+/// The endpoints that left a table while they were silent or their node was down, until their addresses are reused.
 #[derive(Clone, Debug, Default)]
 pub struct Removed(Addresses);
 
 impl Removed {
     /// Follows the change of a table from `old` to `new`.
-    pub fn update(&mut self, old: &NetworkView, new: &NetworkView, unreachable: &BTreeSet<NodeId>) {
-        if !unreachable.is_empty() {
-            self.0.extend(addresses(rows(old).filter(|row| {
-                unreachable.contains(row.node_id.as_str())
-                    && !new.endpoints.contains_key(row.task_id.as_str())
-            })));
-        }
+    pub fn update(&mut self, old: &NetworkView, new: &NetworkView, silent: Silent<'_>) {
+        self.0.extend(addresses(rows(old).filter(|row| {
+            (row.expendable || silent.contains(row))
+                && !new.endpoints.contains_key(row.task_id.as_str())
+        })));
         if !self.0.is_empty() {
             let vips = new.services.values().flat_map(|service| service.vips());
             let used = BTreeSet::from_iter(rows(new).flat_map(EndpointEntry::addrs).chain(vips));
@@ -54,13 +72,15 @@ pub struct Lost {
 
 impl Lost {
     /// Adds those of one network.
-    pub fn add(&mut self, table: &NetworkView, removed: &Removed, unreachable: &BTreeSet<NodeId>) {
+    pub fn add(&mut self, table: &NetworkView, removed: &Removed, silent: Silent<'_>) {
+        // Packets to a fixed address go to its next holder, whatever the former one does.
+        let is_displaced = |row: &EndpointEntry| {
+            is_given_up(row) && rows(table).any(|other| !other.draining && other.addr == row.addr)
+        };
         let is_lost =
-            |row: &&EndpointEntry| row.expendable && unreachable.contains(row.node_id.as_str());
+            |row: &&EndpointEntry| row.expendable && (silent.contains(row) || is_displaced(row));
         let mut tasks = removed.0.clone();
-        if !unreachable.is_empty() {
-            tasks.extend(addresses(rows(table).filter(is_lost)));
-        }
+        tasks.extend(addresses(rows(table).filter(is_lost)));
         if tasks.is_empty() {
             return;
         }
@@ -107,7 +127,8 @@ mod tests {
 
     fn lost(table: &NetworkView, removed: &Removed) -> (Vec<IpAddr>, Vec<IpAddr>) {
         let mut lost = Lost::default();
-        lost.add(table, removed, &["dead".into()].into());
+        let (nodes, tasks) = (&["dead".into()].into(), &["hung".into()].into());
+        lost.add(table, removed, Silent { nodes, tasks });
         let all = lost.since(&Lost::default()).collect();
         (all, lost.refused.into_iter().collect())
     }
@@ -135,13 +156,27 @@ mod tests {
     }
 
     #[test]
+    fn a_task_on_a_reachable_node_is_lost_if_it_hangs_or_has_lost_its_address() {
+        let addr = IpAddr::from([10, 0, 0, 1]);
+        let rows = [("hung", "up", 1, true), ("serving", "up", 2, true)];
+        assert_eq!(
+            lost(&table(&rows), &Removed::default()),
+            (vec![addr], vec![addr])
+        );
+        let mut fixed = table(&[("a", "up", 1, true), ("successor", "other", 1, false)]);
+        Arc::make_mut(&mut fixed.endpoints["a"]).draining = true;
+        assert_eq!(lost(&fixed, &Removed::default()), (vec![addr], vec![]));
+    }
+
+    #[test]
     fn the_address_of_a_removed_nodes_task_is_refused_until_it_is_reused() {
         let before = table(&[("a", "dead", 1, false), ("b", "up", 2, false)]);
         let (empty, reused) = (table(&[]), table(&[("c", "up", 1, false)]));
         let mut removed = Removed::default();
-        removed.update(&before, &empty, &["dead".into()].into());
+        let (nodes, tasks) = (&["dead".into()].into(), &BTreeSet::new());
+        removed.update(&before, &empty, Silent { nodes, tasks });
         assert_eq!(lost(&empty, &removed).1, [IpAddr::from([10, 0, 0, 1])]);
-        removed.update(&empty, &reused, &BTreeSet::new());
+        removed.update(&empty, &reused, Silent { nodes, tasks });
         assert_eq!(lost(&empty, &removed), (vec![], vec![]));
     }
 }

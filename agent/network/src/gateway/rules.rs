@@ -11,12 +11,12 @@ use super::host_port::{PORTS, PORTS_AT};
 use super::plan::{BridgePlan, FAMILY};
 use super::publish::HostPorts;
 use crate::host::family::Family;
-use crate::host::marks;
 use crate::host::nft::{
     Batch, Hook, Rule, TYPE_LINK, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port,
     local_tests,
 };
 use crate::host::settings::{HostSettings, OPENED};
+use crate::host::{marks, reset};
 use crate::proxy::{RELAY_SUBNET, exempt_relay_subnet};
 
 /// Returns a batch that replaces our IPv4 table on the host.
@@ -105,6 +105,7 @@ pub fn table(family: Family) -> Batch {
             });
         }
     }
+    reset::exempt_prompts(&mut batch);
     batch.add_chain("clamp", hook("filter", 2, -150));
     batch.add_chain("separate", hook("filter", 2, 0));
     batch.add_chain("leave", hook("nat", 4, 100));

@@ -15,12 +15,14 @@ pub use batch::{Batch, Hook, Value};
 pub use client::Nft;
 #[cfg(feature = "testing")]
 pub(crate) use client::parse_elements;
+pub(crate) use conntrack::Flow;
 #[cfg(feature = "testing")]
 pub(crate) use conntrack::parse_connection;
 pub use ended::{EndedFlow, ended_flows};
 pub use forwarded::count_forwarded;
 pub use protocol::{
     TYPE_LINK, TYPE_PORT, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port, link_name,
+    two_addresses_and_ports,
 };
 pub use rule::{Rule, local_tests};
-pub use tables::{INGRESS_TABLE, POLICY_TABLE, REPLIES_TABLE, TABLE};
+pub use tables::{INGRESS_TABLE, POLICY_TABLE, REPLIES_TABLE, RESETS_TABLE, TABLE, VXLAN_TABLE};

@@ -9,11 +9,14 @@ use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 
 use super::netns;
+use super::nft::{Batch, Hook};
 use super::packets::{Header, Sender, TCP};
 
 const TCP_HEADER: u8 = 20;
-/// Conntrack creates no entry for a SYN-ACK, and firewalls on the way pass it within a connection.
+/// Conntrack creates no entry for a SYN-ACK, and passes one from a server within a connection.
 const SYN_ACK: u8 = 0x12;
+/// The chain that [`exempt_prompts`] adds.
+pub const UNTRACKED: &str = "exempt";
 
 /// The end of a connection that may have outlived the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +42,16 @@ impl Survivor {
         tcp[16..18].copy_from_slice(&sum);
         sender.send(&header, &tcp)
     }
+}
+
+/// Adds a chain that hides the namespace's own prompts from conntrack. It would find them invalid,
+/// and many firewalls drop such packets.
+pub fn exempt_prompts(batch: &mut Batch) {
+    let hook = Hook::filter(libc::NF_INET_LOCAL_OUT, libc::NF_IP_PRI_RAW);
+    batch.add_chain(UNTRACKED, Some(hook));
+    batch.add_rule(UNTRACKED, |rule| {
+        rule.is_prompt().notrack();
+    });
 }
 
 /// Prompts each survivor to send a packet.

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
-use swarm_proto::routes::{PORTS, withheld_hosts};
+use swarm_proto::routes::PORTS;
 use swarm_proto::v1::{HostCertificates, ProxyMetrics, ProxyRoutes};
 use swarm_sys::process::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::control::{self, Reply, Request, SITES, VERSION};
+use super::control::{self, Reply, Request, VERSION};
 use crate::config::DataplaneConfig;
 use crate::control_socket::Connection;
 use crate::error::NetworkError;
@@ -47,8 +47,9 @@ struct State {
     routes: Option<ProxyRoutes>,
     certificates: Option<HostCertificates>,
     listeners: BTreeMap<u16, OwnedFd>,
-    /// The version of the process, if it is another.
-    outdated: Option<u32>,
+    /// Whether the process has another version. It gets no routes, since it could ignore their
+    /// access rules, and serves those that it has until it is replaced.
+    is_outdated: bool,
     /// The last process that was told to stop. It may still be finishing its requests.
     stopped: Option<Arc<Handle>>,
 }
@@ -85,7 +86,7 @@ impl Https {
         for port in PORTS {
             connection.send(&Request::GetListener(port), None)?;
             let (Reply { version }, socket) = connection.receive()?;
-            state.outdated = Some(version).filter(|it| *it != VERSION);
+            state.is_outdated = version != VERSION;
             state.listeners.extend(socket.map(|socket| (port, socket)));
         }
         drop(connection);
@@ -115,15 +116,17 @@ impl Https {
     }
 
     /// Returns once the proxy uses these routes, or has failed. Without any, stops it.
+    /// An outdated proxy is replaced instead, once a manager has sent the certificates.
     pub fn set_routes(&self, routes: ProxyRoutes) {
         let mut state = self.state.lock();
         if self.is_enabled() && state.routes.as_ref() != Some(&routes) {
-            let sent = match state.outdated {
-                Some(..SITES) => control::attachment(&without_withheld(&routes)),
-                _ => control::attachment(&routes),
-            };
+            let sent = control::attachment(&routes);
             state.routes = Some(routes);
-            self.update(&mut state, Request::SetRoutes, sent);
+            if state.is_outdated {
+                self.reconcile(&mut state, self.helper.is_running());
+            } else {
+                self.update(&mut state, Request::SetRoutes, sent);
+            }
         }
     }
 
@@ -191,12 +194,12 @@ impl Https {
             }
         }
         // A new process would have no certificates before a manager has sent them.
-        let is_replaced = state.outdated.is_some() && state.certificates.is_some();
+        let is_replaced = state.is_outdated && state.certificates.is_some();
         if !state.listeners.is_empty() && (!is_current || is_replaced) {
             if !is_current || self.call(Request::Stop, None).is_err() {
                 self.helper.kill();
             }
-            state.outdated = None;
+            state.is_outdated = false;
             let started = self.start(state).err();
             problems.extend(started.map(|error| format!("cannot start the HTTPS proxy: {error}")));
         }
@@ -235,6 +238,7 @@ impl Https {
         if self.call(Request::Stop, None).is_err() {
             self.helper.kill();
         }
+        state.is_outdated = false;
         state.stopped = self.helper.release().or(state.stopped.take());
         for socket in std::mem::take(&mut state.listeners).into_values() {
             // Frees the port now, although the process may not have closed its descriptor yet.
@@ -318,15 +322,6 @@ impl Https {
     }
 }
 
-/// Leaves out the host names whose options the proxy of an earlier release would ignore.
-fn without_withheld(all: &ProxyRoutes) -> ProxyRoutes {
-    let withheld = withheld_hosts(all.routes.iter().flat_map(|it| &it.route));
-    let mut rest = all.clone();
-    rest.routes
-        .retain(|it| it.route.iter().all(|it| !withheld.contains(&*it.host)));
-    rest
-}
-
 fn call(
     connection: &Connection,
     request: Request,
@@ -352,26 +347,4 @@ fn listener(addr: SocketAddr) -> rustix::io::Result<OwnedFd> {
     net::bind(&socket, &addr)?;
     net::listen(&socket, libc::SOMAXCONN)?;
     Ok(socket)
-}
-
-#[cfg(test)]
-mod tests {
-    use swarm_proto::v1::{ProxyRoute, Route};
-
-    use super::*;
-
-    #[test]
-    fn an_earlier_proxy_gets_no_route_of_a_host_with_access_rules() {
-        let mut routes = ["a.example", "a.example/admin", "b.example"].map(Route::at);
-        routes[1].basic_auth = "users".to_owned();
-        let routes = routes.map(|route| ProxyRoute {
-            route: Some(route),
-            ..ProxyRoute::default()
-        });
-        let all = ProxyRoutes {
-            routes: routes.into(),
-            ..ProxyRoutes::default()
-        };
-        assert_eq!(without_withheld(&all).routes, all.routes[2..]);
-    }
 }

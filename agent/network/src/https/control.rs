@@ -12,8 +12,6 @@ use serde::{Deserialize, Serialize};
 
 /// The version of the proxy. Increment it to have running proxies replaced at an upgrade.
 pub const VERSION: u32 = 3;
-/// The first version that knows access rules, redirects, wildcards and stripped prefixes.
-pub const SITES: u32 = 3;
 /// Maximum size of an attached message in bytes.
 const ATTACHMENT_MAX: u64 = 256 << 20;
 

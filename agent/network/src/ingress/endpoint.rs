@@ -18,7 +18,7 @@ use crate::error::{NetworkError, failed_to};
 use crate::host::family::Family;
 use crate::host::firewall::{Chain, Rule};
 use crate::host::nft::{Batch, INGRESS_TABLE};
-use crate::host::reset::{self, Survivor};
+use crate::host::reset::Survivor;
 use crate::host::route::RoutingRule;
 use crate::host::{Host, marks, netns};
 use crate::naming::mac_of;
@@ -59,7 +59,7 @@ impl IngressEndpoint {
     }
 
     /// Connects the host to the ingress overlay network, and publishes the ports listed in `plan`.
-    /// Returns the clients that it has prompted, because their tasks are gone.
+    /// Returns the clients whose connections can no longer be served.
     pub fn attach(
         &mut self,
         host: &Host,
@@ -83,9 +83,7 @@ impl IngressEndpoint {
         if self.written.is_none() {
             self.write(host)?;
         }
-        let clients = delete_stale_flows(host, &stale)
-            .map_err(failed_to("delete the conntrack entries of published ports"))?;
-        reset::prompt(host.fd(), &clients);
+        let clients = self.delete_stale_flows(host, &stale)?;
         if !stale.lost.is_empty() {
             for &client in &clients {
                 self.reset_clients.push((client, RETURN_DELAYS.len()), 0);
@@ -94,9 +92,9 @@ impl IngressEndpoint {
         Ok(clients)
     }
 
-    /// Prompts the clients of published ports again whose connections were reset in an outage.
-    /// A prompt counts only if `is_outage_over`.
-    pub fn prompt_reset_clients(&mut self, host: &Host, is_outage_over: bool) {
+    /// Returns the clients of published ports whose connections were reset in an outage, for another
+    /// prompt. That prompt counts only if `is_outage_over`.
+    pub fn clients_to_prompt(&mut self, is_outage_over: bool) -> Vec<Survivor> {
         let mut clients = Vec::new();
         for &(client, prompts) in std::mem::take(&mut self.reset_clients).iter() {
             clients.push(client);
@@ -105,7 +103,18 @@ impl IngressEndpoint {
                 self.reset_clients.push((client, remaining), 0);
             }
         }
-        reset::prompt(host.fd(), &clients);
+        clients
+    }
+
+    /// Returns the clients that still wait on one of the deleted connections.
+    fn delete_stale_flows(
+        &self,
+        host: &Host,
+        stale: &StaleFlows,
+    ) -> Result<Vec<Survivor>, NetworkError> {
+        let delete = |plan| delete_stale_flows(host, plan, stale);
+        let deleted = self.plan.as_ref().map_or(Ok(Vec::new()), delete);
+        deleted.map_err(failed_to("delete the conntrack entries of published ports"))
     }
 
     fn plug(&mut self, host: &Host, overlay: &mut Overlay, plan: &Plan) -> io::Result<()> {
@@ -116,8 +125,19 @@ impl IngressEndpoint {
     }
 
     /// Clears the desired state, so that [`Self::repair`] does not restore rules during removal.
-    pub fn stop_repairing(&mut self) {
-        self.plan = None;
+    /// Returns it.
+    pub fn stop_repairing(&mut self) -> Option<Plan> {
+        self.plan.take()
+    }
+
+    /// Deletes all flows of the `plan` that the node had before [`Self::remove`], and returns the
+    /// clients that still wait.
+    pub fn delete_all_flows(host: &Host, mut plan: Plan) -> Result<Vec<Survivor>, NetworkError> {
+        plan.targets.clear();
+        // The tasks may have ended, and closed their connections.
+        plan.tasks.clear();
+        delete_stale_flows(host, &plan, &StaleFlows::between(None, &plan))
+            .map_err(failed_to("delete the conntrack entries of published ports"))
     }
 
     /// Removes the ingress interface, its routing rules and its nftables rules from the host.
@@ -327,16 +347,21 @@ fn routing_rules(family: Family) -> [RoutingRule<'static>; 2] {
 }
 
 /// Returns the clients that still wait on one of the deleted connections.
-fn delete_stale_flows(host: &Host, stale: &StaleFlows) -> io::Result<Vec<Survivor>> {
+fn delete_stale_flows(host: &Host, plan: &Plan, stale: &StaleFlows) -> io::Result<Vec<Survivor>> {
     host.nft.delete_udp_flows(&stale.opened)?;
     let mut survivors = Vec::new();
-    if stale.has_tasks() {
+    if stale.has_tasks() || stale.has_closed_targets {
         host.nft.delete_flows(|flow| {
             let task = flow.reply_source;
-            let hangs =
-                stale.lost.contains(&task) || (stale.gone.contains(&task) && flow.is_established());
-            survivors.extend(flow.survivor(&stale.gone).filter(|_| hangs));
-            stale.contains(flow.protocol, task)
+            let (is_gone, is_stranded) = (stale.gone.contains(&task), plan.strands(flow));
+            // A task that has ended has closed its connections, and a reset could discard its last
+            // response. One that only loses a port cannot complete a half-closed connection.
+            let hangs = stale.lost.contains(&task)
+                || ((is_gone || is_stranded) && flow.is_established())
+                || (is_stranded && plan.tasks.contains(&task));
+            survivors.extend(flow.client().filter(|_| hangs));
+            is_stranded
+                || stale.contains(flow.protocol, task)
                 || (flow.is_unanswered() && stale.skipped.contains(&task))
         })?;
     }

@@ -1,7 +1,7 @@
 //! The node's side of ingress: attaches the host to the ingress network while a port is published.
 
 use std::io;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -11,9 +11,10 @@ use swarm_sys::owner::Owner;
 
 use super::endpoint::IngressEndpoint;
 use super::plan::plan;
+use super::resets::Resets;
 use crate::error::{NetworkError, failed_to};
 use crate::gateway::{Gateway, RepairReport};
-use crate::host::reset::{self, Survivor};
+use crate::host::reset::Survivor;
 use crate::host::{Host, connections};
 use crate::https::{self, Https};
 use crate::overlay::Overlays;
@@ -31,6 +32,7 @@ pub struct Ingress {
     endpoint: Mutex<IngressEndpoint>,
     /// The clients whose connections must still be prompted again.
     survivors: Repeats<Survivor>,
+    resets: Mutex<Resets>,
     host: Arc<Mutex<Host>>,
     tables: Arc<Tables>,
     data_path: Arc<DataPath>,
@@ -54,6 +56,7 @@ impl Ingress {
             membership: Mutex::default(),
             endpoint: Mutex::default(),
             survivors: Repeats::default(),
+            resets: Mutex::default(),
             host,
             tables,
             data_path,
@@ -98,7 +101,7 @@ impl Ingress {
                 .chain([underlay.max_payload_of(&view.network)])
                 .min();
             let is_new = self.network().is_none();
-            let prompted = self.endpoint.lock().attach(
+            let stranded = self.endpoint.lock().attach(
                 &host,
                 &self.proxy,
                 overlay,
@@ -106,7 +109,7 @@ impl Ingress {
                 plan,
                 path_mtu,
             )?;
-            self.survivors.add(prompted);
+            self.reset(&host, stranded);
             if is_new {
                 self.gateway.follow_ports(&host);
             }
@@ -116,12 +119,30 @@ impl Ingress {
         Ok(())
     }
 
-    /// Prompts the clients of tasks that are gone again. The response to the first prompt may have been
-    /// balanced to a backend that is gone too. Never returns.
+    /// Resets these clients' connections, whose conntrack entries have been deleted.
+    fn reset(&self, host: &Host, clients: Vec<Survivor>) {
+        self.resets.lock().begin(host, &clients);
+        self.survivors.add(clients);
+    }
+
+    /// Stops resetting connections, and removes the rules for that.
+    pub fn end_resets(&self) {
+        let host = self.host.lock();
+        self.resets.lock().clear(&host);
+    }
+
+    /// Returns the host's network namespace; `None` if it cannot be opened.
+    pub fn netns(&self) -> Option<OwnedFd> {
+        self.host.lock().descriptor().ok()
+    }
+
+    /// Prompts the clients of reset connections again, because a packet may have been lost. Never
+    /// returns.
     pub async fn repeat_prompts(self: &Arc<Self>) {
         let send = |clients: Vec<_>| async move {
             let prompt = move |this: &Self| {
-                reset::prompt(this.host.lock().fd(), &clients);
+                let host = this.host.lock();
+                this.resets.lock().repeat(&host, &clients);
                 Ok(())
             };
             if let Err(error) = blocking(self, prompt).await {
@@ -136,9 +157,8 @@ impl Ingress {
     pub fn check_connections(&self) -> io::Result<()> {
         let netns = {
             let (host, is_outage_over) = (self.host.lock(), self.tables.reaches_all_nodes());
-            self.endpoint
-                .lock()
-                .prompt_reset_clients(&host, is_outage_over);
+            let clients = self.endpoint.lock().clients_to_prompt(is_outage_over);
+            self.resets.lock().begin(&host, &clients);
             host.descriptor()?
         };
         connections::check(netns.as_fd())
@@ -155,6 +175,7 @@ impl Ingress {
             return self.leave(&attached);
         }
         let host = self.host.lock();
+        self.resets.lock().adopt(&host);
         if wanted.is_none() {
             self.proxy.retain(Publisher::Ingress, |_| false);
             self.https.set_routes(Default::default());
@@ -170,6 +191,7 @@ impl Ingress {
     /// Restores the routes and rules of published ports, and reports ports that are in use. The
     /// caller holds the lock of `host`.
     pub fn repair_ports(&self, host: &Host, report: &mut RepairReport) -> Result<(), NetworkError> {
+        self.resets.lock().expire(host);
         let mut endpoint = self.endpoint.lock();
         if endpoint.repair(host, &self.proxy)? {
             report
@@ -204,10 +226,24 @@ impl Ingress {
         if self.network().as_ref() != Some(network) {
             return Ok(());
         }
-        self.endpoint.lock().stop_repairing();
+        let plan = self.endpoint.lock().stop_repairing();
         self.proxy.retain(Publisher::Ingress, |_| false);
         self.https.set_routes(Default::default());
-        self.remove_endpoint(&self.host.lock())?;
+        let host = self.host.lock();
+        let reset_all = || {
+            if let Some(plan) = plan.clone() {
+                self.reset(&host, IngressEndpoint::delete_all_flows(&host, plan)?);
+            }
+            Ok::<_, NetworkError>(())
+        };
+        // The HTTPS proxy's connections can be reset only while the interface exists. Until its rules
+        // are gone, however, clients can open new ones.
+        let before = reset_all();
+        self.remove_endpoint(&host)?;
+        if let Err(error) = before.and(reset_all()) {
+            tracing::warn!(%error, "cannot reset the connections of published ports");
+        }
+        drop(host);
         self.overlays.detach(&Owner::Node, network)?;
         *self.endpoint.lock() = IngressEndpoint::default();
         Ok(())

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use swarm_proto::network::{INGRESS_IPV6, embed};
@@ -13,6 +13,7 @@ use super::overlaps::Overlaps;
 use crate::failover::Lost;
 use crate::failover::nearby::{distance, nearest};
 use crate::host::family::Family;
+use crate::host::nft::Flow;
 use crate::model::NetworkView;
 use crate::proxy::ProxyPort;
 
@@ -43,6 +44,8 @@ pub struct Plan {
     pub names: BTreeMap<Port, String>,
     /// The addresses of all published tasks, ready or not.
     pub tasks: BTreeSet<IpAddr>,
+    /// The IP protocol and address of each port at which a task accepts ingress traffic.
+    pub targets: BTreeSet<(u8, SocketAddr)>,
     /// The clients that must be masqueraded.
     pub overlaps: Overlaps,
 }
@@ -59,6 +62,17 @@ impl Plan {
             Family::V4 => self.own,
             Family::V6 => embed(INGRESS_IPV6, self.own.addr()),
         }
+    }
+
+    /// Whether the flow leads into the ingress network, to a port that no task accepts there.
+    pub fn strands(&self, flow: &Flow<'_>) -> bool {
+        let own = self.own_in(Family::of(flow.reply_source));
+        // An external network may have the same subnet, so the destination alone proves nothing.
+        let is_ours = flow.reply_source != flow.destination || flow.source == own.addr();
+        is_ours
+            && own.contains(&flow.reply_source)
+            && flow.reply_source != own.addr()
+            && !self.targets.contains(&(flow.protocol, flow.server()))
     }
 
     /// Returns the numbers of the ports that have a backend.
@@ -93,6 +107,8 @@ pub struct StaleFlows {
     /// The tasks that were removed or lost.
     pub gone: BTreeSet<IpAddr>,
     pub lost: BTreeSet<IpAddr>,
+    /// Whether a task may have stopped accepting ingress traffic at a port.
+    pub has_closed_targets: bool,
 }
 
 impl StaleFlows {
@@ -105,6 +121,7 @@ impl StaleFlows {
             skipped: new.skipped.clone(),
             withdrawn: &old.map(Plan::backends).unwrap_or_default() - &new.backends(),
             gone: &gone | &lost,
+            has_closed_targets: old.is_none_or(|old| !old.targets.is_subset(&new.targets)),
             lost,
         }
     }
@@ -149,11 +166,16 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
         proxied: BTreeMap::new(),
         names: BTreeMap::new(),
         tasks: BTreeSet::new(),
+        targets: BTreeSet::new(),
         overlaps: Overlaps::default(),
     };
     let mut serving: BTreeMap<&str, Vec<&EndpointEntry>> = BTreeMap::new();
     for row in view.endpoints.values().filter(|row| !row.is_node()) {
         plan.tasks.extend(row.addrs());
+        for (protocol, port) in targets(view, &row.task_id) {
+            let target = |addr| (protocol, SocketAddr::new(addr, port));
+            plan.targets.extend(row.addrs().map(target));
+        }
         plan.overlaps.add(row);
         if row.ready && !row.draining {
             serving.entry(&row.service_id).or_default().push(row);
@@ -345,6 +367,20 @@ mod tests {
         let withdrawn = StaleFlows::between(Some(&serving), &draining);
         assert!(withdrawn.contains(udp, task) && !withdrawn.contains(tcp, task));
         assert!(StaleFlows::between(Some(&draining), &removed).contains(tcp, task));
+    }
+
+    #[test]
+    fn only_the_loss_of_a_target_port_strands_flows() {
+        let (one, two) = (
+            planned(&view(&[1], &[""]), 1),
+            planned(&view(&[1, 2], &[""]), 1),
+        );
+        let unpublished = planned(&view(&[1], &[]), 1);
+        let closes = |old, new| StaleFlows::between(old, new).has_closed_targets;
+        assert!(!closes(Some(&one), &two));
+        assert!(closes(Some(&one), &unpublished));
+        // The port may have been removed while swarmd was stopped.
+        assert!(closes(None, &one));
     }
 
     #[test]

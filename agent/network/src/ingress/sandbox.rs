@@ -169,7 +169,14 @@ pub fn rules(
                 .dnat(false);
         });
     }
+    // Reset the task's end of a connection whose requests the chain "enter" drops by now.
     batch.add_chain("answer", hook("route", OUTPUT, -150));
+    batch.add_rule("answer", |rule| {
+        rule.is_original_direction(false)
+            .has_connection_mark_in(subnet)
+            .is_tcp_to_port_outside(TARGETS)
+            .reset();
+    });
     batch.add_rule("answer", |rule| {
         rule.is_original_direction(false).restore_mark_in(subnet);
     });

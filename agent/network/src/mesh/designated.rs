@@ -2,10 +2,14 @@
 //!
 //! Every node makes the same choice from the [relay table](swarm_proto::network::RELAY_TABLE). The
 //! choice ignores whether a node is down, because its kernel relays without `swarmd`.
+//!
+//! A designated relay has a tunnel, so there is none unless a node needs a relay, or the nodes test
+//! their WireGuard port before the cluster's switch to encryption.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
+use swarm_proto::level::Gate;
 use swarm_proto::network::mesh_addr;
 use swarm_proto::v1::RelayRank;
 
@@ -16,15 +20,23 @@ const DESIGNATED_MAX: usize = 8;
 
 /// Returns the mesh addresses of the designated relays.
 pub fn choose(table: &NetworkView) -> BTreeSet<Ipv4Addr> {
+    let mut peers = table.endpoints.values().filter_map(|row| row.peer.as_ref());
+    // Until its upgrade has ended, a node does not say whether it needs a relay.
+    let is_needed =
+        peers.any(|peer| peer.needs_relay || !Gate::RelayNeeds.is_open(peer.feature_level));
+    let is_test = table.network.has_standby_path();
+    if !is_needed && !is_test {
+        return BTreeSet::new();
+    }
     let mut nodes: Vec<(RelayRank, &str)> = table
         .endpoints
         .values()
         .filter_map(|row| Some((row.peer.as_ref()?.relay_rank(), row.node_id.as_str())))
         .collect();
     nodes.sort_unstable();
-    // An unfinished upgrade may be undone by hand, and an older release would never remove the
-    // rule that drops the relays' VXLAN packets.
-    if nodes.len() < 3 || nodes[0].0 == RelayRank::Unsupported {
+    let nodes_min = if is_test { 2 } else { 3 };
+    // A node that is too old gets no work, and sorts first.
+    if nodes.len() < nodes_min || nodes[0].0 == RelayRank::Unsupported {
         return BTreeSet::new();
     }
     nodes.retain(|(rank, _)| *rank != RelayRank::BehindNat);
@@ -42,12 +54,18 @@ mod tests {
     use super::*;
 
     fn chosen(ranks: &[RelayRank]) -> BTreeSet<Ipv4Addr> {
+        chosen_if(ranks, true)
+    }
+
+    fn chosen_if(ranks: &[RelayRank], first_needs_relay: bool) -> BTreeSet<Ipv4Addr> {
         let mut table = NetworkView::default();
         for (at, rank) in ranks.iter().enumerate() {
             let row = EndpointEntry {
                 node_id: format!("n{at}"),
                 peer: Some(Peer {
                     relay_rank: (*rank).into(),
+                    needs_relay: first_needs_relay && at == 0,
+                    feature_level: swarm_proto::level::LEVEL,
                     ..Peer::default()
                 }),
                 ..EndpointEntry::default()
@@ -57,6 +75,12 @@ mod tests {
                 .insert(format!("n{at}").into(), Arc::new(row));
         }
         choose(&table)
+    }
+
+    #[test]
+    fn no_node_is_designated_while_none_needs_a_relay() {
+        assert!(chosen_if(&[Manager, Worker, Worker], false).is_empty());
+        assert_eq!(chosen_if(&[Manager, Worker, Worker], true).len(), 3);
     }
 
     #[test]

@@ -149,7 +149,6 @@ fn encode(failed: &EndpointStates) -> Vec<Vec<u8>> {
     let encode_page = |page: &[(&TaskId, &Transitions)]| {
         let mut message = FailedEndpoints::default();
         for (id, state) in page {
-            // An older node reads only `task_ids`, and never uses those endpoints again.
             match **state {
                 Transitions::ENDED => message.task_ids.push(id.to_string()),
                 Transitions(count) => drop(message.transitions.insert(id.to_string(), count)),

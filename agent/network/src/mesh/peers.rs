@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use swarm_proto::NetworkId;
-use swarm_proto::network::{mesh_addr, tunnel_port};
+use swarm_proto::network::{mesh_addr, parse_endpoint, tunnel_port};
 
 use super::designated;
 use super::path::Path;
@@ -23,6 +23,8 @@ pub struct Peer {
     pub key: Option<Key>,
     /// The candidate WireGuard endpoints of the node.
     pub endpoints: Vec<SocketAddr>,
+    /// Whether the managers have lost contact with the node.
+    pub is_lost: bool,
 }
 
 /// The other nodes on a network, by the address at which they are pinged. The flag is true if the
@@ -36,8 +38,8 @@ pub struct Peers {
     /// The designated relays, whose flag is true, and all other nodes if this node is one. `None`
     /// without a relay table.
     relays: Option<NetworkPeers>,
-    /// Whether this node is a designated relay.
-    pub is_designated: bool,
+    /// Whether this node is a designated relay, or tests its paths to those.
+    pub has_relay_tunnel: bool,
     /// All peer nodes and their probe state, by the address at which they are pinged.
     pub all: BTreeMap<Ipv4Addr, (Peer, Path)>,
 }
@@ -48,11 +50,7 @@ fn named(view: &NetworkView, port: u16) -> NetworkPeers {
         let is_built = row.ready || row.expendable || row.is_node();
         nodes.entry(&row.node_id).or_insert((row, false)).1 |= is_built;
     }
-    let endpoint = |text: &String| {
-        text.parse()
-            .or_else(|_| text.parse().map(|addr| SocketAddr::new(addr, port)))
-            .ok()
-    };
+    let endpoint = |text: &String| parse_endpoint(text, port);
     let peers = nodes.into_values().filter_map(|(row, built)| {
         let info = row.peer.as_ref()?;
         let peer = Peer {
@@ -61,6 +59,7 @@ fn named(view: &NetworkView, port: u16) -> NetworkPeers {
             vtep: row.vtep.parse().ok()?,
             key: info.tunnel_key[..].try_into().ok(),
             endpoints: info.tunnel_endpoints.iter().filter_map(endpoint).collect(),
+            is_lost: info.is_lost,
         };
         Some((mesh_addr(&row.node_id), (peer, built)))
     });
@@ -99,10 +98,11 @@ impl Peers {
         let mut new = named(table, tunnel_port(underlay.port));
         let own = new.remove(&underlay.mesh).map(|(own, _)| own);
         let chosen = designated::choose(table);
-        self.is_designated = chosen.contains(&underlay.mesh);
+        let is_designated = chosen.contains(&underlay.mesh);
+        self.has_relay_tunnel = is_designated || table.network.has_standby_path();
         new.retain(|addr, (_, is_relay)| {
             *is_relay = chosen.contains(addr);
-            *is_relay || self.is_designated
+            *is_relay || is_designated
         });
         replace(&mut self.all, self.relays.get_or_insert_default(), new);
         self.tidy();
@@ -111,7 +111,7 @@ impl Peers {
 
     /// Forgets the relay table.
     pub fn remove_relays(&mut self) {
-        (self.relays, self.is_designated) = (None, false);
+        (self.relays, self.has_relay_tunnel) = (None, false);
         self.tidy();
     }
 
@@ -119,6 +119,12 @@ impl Peers {
     pub fn hostname(&self, addr: Ipv4Addr) -> &str {
         let found = self.all.get(&addr);
         found.map_or("a former peer", |(peer, _)| peer.hostname.as_str())
+    }
+
+    /// Returns the designated relays, without this node.
+    pub fn relays(&self) -> impl Iterator<Item = (Ipv4Addr, &Peer)> {
+        let all = self.all.iter().map(|(addr, (peer, _))| (*addr, peer));
+        all.filter(|(addr, _)| self.is_relay(*addr))
     }
 
     fn is_relay(&self, addr: Ipv4Addr) -> bool {

@@ -6,19 +6,21 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use swarm_proto::NetworkId;
 use swarm_proto::defaults::VNI_MAX;
 use swarm_proto::network::tunnel_port;
 use swarm_proto::v1::{Hop, HopKind};
 
+use super::admission::Admission;
 use super::monitor::{Monitor, Monitors};
 use super::peers::Peers;
 use super::relay_table::RelayTable;
 use super::report;
 use super::round::Round;
 use crate::NetworkView;
+use crate::config::DataplaneConfig;
 use crate::host::Host;
 use crate::host::family::Family;
 use crate::host::netns::{self, Netns};
@@ -102,10 +104,11 @@ pub struct MeshState {
     encrypted: Mesh,
     pub tunnel: Tunnel,
     pub relay_table: RelayTable,
+    admission: Admission,
     /// The error of the last sync of the detours, which is logged once.
     detour_error: Option<String>,
-    /// The highest `key_generation` of any encrypted network. An increase triggers a key rotation.
-    generation: u64,
+    /// The `key_generation` of each encrypted network. An increase triggers a key rotation.
+    generations: BTreeMap<NetworkId, u64>,
     /// Networks from before a `swarmd` restart whose endpoints the managers have not resent yet. No
     /// peer node is removed until this set is empty.
     pub adopted: BTreeSet<NetworkId>,
@@ -115,15 +118,21 @@ pub struct MeshState {
 
 impl MeshState {
     /// Opens the probe and WireGuard namespaces in `dir`, which must be accessible only to root.
-    pub fn open(dir: &Path, host: Host, exe: PathBuf, monitors: &Monitors) -> io::Result<Self> {
+    pub fn open(
+        dir: &Path,
+        host: Host,
+        config: &DataplaneConfig,
+        monitors: &Monitors,
+    ) -> io::Result<Self> {
         Ok(Self {
             host,
             plain: Mesh::open(dir.join("plain"), monitors.plain.clone())?,
             encrypted: Mesh::open(dir.join("encrypted"), monitors.encrypted.clone())?,
-            tunnel: Tunnel::open(dir, exe)?,
+            tunnel: Tunnel::open(dir, config.key_file.clone(), config.helper_exe.clone()),
             relay_table: RelayTable::open(dir.join("has-relays")),
+            admission: Admission::default(),
             detour_error: None,
-            generation: 0,
+            generations: BTreeMap::new(),
             adopted: BTreeSet::new(),
             reconciled: false,
         })
@@ -141,6 +150,28 @@ impl MeshState {
                 .vxlan?
                 .port,
         )
+    }
+
+    /// Lets the members of an unencrypted network send VXLAN to this node. Call it before the
+    /// network's devices are created.
+    pub fn admit(&mut self, view: &NetworkView, underlay: Underlay) -> io::Result<()> {
+        if view.is_encrypted() {
+            return Ok(());
+        }
+        self.admission.set(view, underlay);
+        let mut awaited = self.adopted.iter();
+        let complete = self.reconciled && awaited.all(|id| id.as_str() == view.network.id);
+        self.admission.sync(&self.host.nft, complete)
+    }
+
+    /// See [`super::Meshes::repair_admission`].
+    pub fn repair_admission(&mut self) -> io::Result<bool> {
+        let was_changed = self.admission.detect_change(&self.host.nft)?;
+        if was_changed {
+            let complete = self.reconciled && self.adopted.is_empty();
+            self.admission.sync(&self.host.nft, complete)?;
+        }
+        Ok(was_changed)
     }
 
     /// Registers the peers of a network on this node. For an encrypted network, also updates the
@@ -161,14 +192,20 @@ impl MeshState {
             }
             return Ok(&self.host.route);
         }
-        self.generation = self.generation.max(view.network.key_generation);
+        let generation = view.network.key_generation;
+        let before = self
+            .generations
+            .insert((&view.network.id).into(), generation);
+        if before.is_some_and(|before| generation > before) {
+            self.tunnel.keys.rotate();
+        }
         if let Some(key) = self
             .encrypted
             .peers
             .set(view, underlay)
             .and_then(|own| own.key)
         {
-            self.tunnel.keys.confirm(&key)?;
+            self.tunnel.keys.confirm(&key);
         }
         self.sync_tunnel(underlay)?;
         if was_adopted {
@@ -186,14 +223,13 @@ impl MeshState {
     }
 
     /// Registers the peers of the relay table.
-    pub fn set_relays(&mut self, table: &Arc<NetworkView>, underlay: Underlay) -> io::Result<()> {
+    pub fn set_relays(&mut self, table: &Arc<NetworkView>, underlay: Underlay) {
         if self.relay_table.set(table)
             && let Some(own) = self.encrypted.peers.set_relays(table, underlay)
             && let Some(key) = own.key
         {
-            self.tunnel.keys.confirm(&key)?;
+            self.tunnel.keys.confirm(&key);
         }
-        Ok(())
     }
 
     /// Unregisters the relay table.
@@ -207,6 +243,8 @@ impl MeshState {
     /// Unregisters a network that was removed from this node.
     pub fn leave(&mut self, network: &NetworkId) -> io::Result<()> {
         self.adopted.remove(network);
+        self.generations.remove(network);
+        self.admission.remove(network);
         for mesh in [&mut self.plain, &mut self.encrypted] {
             mesh.peers.remove(network);
             mesh.update_monitor();
@@ -230,6 +268,9 @@ impl MeshState {
         }
         mesh.peers.remove(&network);
         mesh.update_monitor();
+        if view.is_encrypted() {
+            self.admission.remove(&network);
+        }
         self.tidy()
     }
 
@@ -245,6 +286,22 @@ impl MeshState {
             .collect()
     }
 
+    /// See [`super::Meshes::tunnel_error`].
+    pub fn tunnel_error(&self) -> Option<String> {
+        self.encrypted.last_error.clone()
+    }
+
+    /// See [`super::Meshes::unreached_relays`].
+    pub fn unreached_relays(&self) -> Vec<(String, bool)> {
+        let relays = || self.encrypted.peers.relays();
+        if relays().any(|(addr, _)| self.tunnel.has_handshake(addr)) {
+            return Vec::new();
+        }
+        relays()
+            .map(|(addr, peer)| (peer.id.clone(), self.tunnel.dialer.has_failed(addr)))
+            .collect()
+    }
+
     /// Removes the probe and WireGuard namespaces if no network needs them.
     pub fn tidy(&mut self) -> io::Result<()> {
         if !self.reconciled || !self.adopted.is_empty() {
@@ -254,11 +311,10 @@ impl MeshState {
             self.plain.remove()?;
         }
         if !self.has_tunnel() && !self.relay_table.is_awaited() {
-            self.generation = 0;
             self.tunnel.reset();
             self.encrypted.remove()?;
         }
-        Ok(())
+        self.admission.sync(&self.host.nft, true)
     }
 
     /// Returns the encrypted networks that exist on this node.
@@ -267,7 +323,7 @@ impl MeshState {
     }
 
     fn has_tunnel(&self) -> bool {
-        self.encrypted.peers.is_designated || self.encrypted_networks().next().is_some()
+        self.encrypted.peers.has_relay_tunnel || self.encrypted_networks().next().is_some()
     }
 
     /// Syncs the WireGuard device with the known peers, and reads back the handshake state.
@@ -275,6 +331,7 @@ impl MeshState {
         if !self.has_tunnel() {
             return Ok(());
         }
+        self.tunnel.keys.retry_save();
         let complete = self.adopted.is_empty() && !self.relay_table.is_awaited();
         let monitor = Arc::clone(&self.encrypted.monitor);
         let (mut steered, mut rerouted) = (Ok(Vec::new()), Vec::new());
@@ -295,7 +352,7 @@ impl MeshState {
                     rerouted.extend(relay.map(|_| contact.addr));
                 }
             }
-            tunnel.keys.rotate(self.generation, SystemTime::now())
+            Ok(())
         })?;
         for addr in rerouted {
             monitor.record_detour(addr);
@@ -375,8 +432,28 @@ impl MeshState {
     pub fn awaits_handshake(&self) -> bool {
         let (tunnel, now) = (&self.tunnel, Instant::now());
         let mut needed = self.encrypted.peers.needed();
-        needed.any(|(addr, ..)| tunnel.dialer.awaits(addr, now) && !tunnel.has_handshake(addr))
-            || tunnel.detours.awaits(now)
+        needed.any(|(addr, peer, _)| {
+            !peer.is_lost && tunnel.dialer.awaits(addr, now) && !tunnel.has_handshake(addr)
+        }) || tunnel.detours.awaits(now)
+    }
+
+    /// Whether a previous process has left tunnels through relays.
+    pub fn has_detour_device(&self) -> bool {
+        let netns = self.encrypted.netns.as_ref();
+        netns.is_some_and(|netns| matches!(netns.route.link(DETOUR_LINK), Ok(Some(_))))
+    }
+
+    /// Whether this node uses a relay, or lacks a direct path to a peer that the managers reach.
+    /// `None` until the networks from before a restart are known again.
+    pub fn needs_relay(&self) -> Option<bool> {
+        if !self.reconciled || !self.adopted.is_empty() || self.relay_table.is_awaited() {
+            return None;
+        }
+        let mut needed = self.encrypted.peers.needed();
+        let lacks_path = needed.any(|(addr, peer, path)| {
+            !peer.is_lost && (path.is_broken() || self.tunnel.dialer.has_failed(addr))
+        });
+        Some(lacks_path || !self.tunnel.detours.routes().is_empty())
     }
 
     /// Prepares the next pings over VXLAN and over WireGuard. If `probe_now` is true, includes the

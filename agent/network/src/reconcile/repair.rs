@@ -139,6 +139,11 @@ impl Repairer {
             Ok(missing) => report.problems.extend(missing.map(no_data_path)),
             Err(error) => result = result.and(Err(error)),
         }
+        match self.overlays.repair_admission() {
+            Ok(true) => report.restored.push("the filter of VXLAN".to_owned()),
+            Ok(false) => {}
+            Err(error) => result = result.and(Err(error)),
+        }
         match self.ingress.repair_interface() {
             Ok(true) => report.restored.push("the ingress interface".to_owned()),
             Ok(false) => {}

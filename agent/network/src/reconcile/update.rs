@@ -12,6 +12,7 @@ use tokio::sync::{Mutex, RwLock};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::hung;
 use super::repair::Repairer;
 use crate::dns::client::{DnsClient, network_records};
 use crate::error::NetworkError;
@@ -189,6 +190,11 @@ impl Updater {
             ingress, sandboxes, ..
         } = &self.targets;
         tokio::join!(sandboxes.repeat_prompts(), ingress.repeat_prompts());
+    }
+
+    /// Finds the replaced tasks that hang, whose connections are then reset. Never returns.
+    pub async fn follow_hung_tasks(&self) {
+        hung::follow(&self.tables, &self.targets.ingress, &self.targets.sandboxes).await;
     }
 
     /// Updates a network's backends.

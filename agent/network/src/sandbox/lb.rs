@@ -19,6 +19,7 @@ use crate::dns::wire::{DNS_ADDR, DNS_PORT};
 use crate::failover::nearby::{distance, nearest};
 use crate::host::family::{Family, octets};
 use crate::host::nft::{Batch, Hook, Nft, TABLE, Value};
+use crate::host::reset;
 use crate::model::{NetworkView, SandboxAttachment};
 
 const VIPS: &str = "vips";
@@ -201,6 +202,8 @@ pub fn install(family: Family, balance: &Balance) -> Batch {
             rule.load_destination().is_in(SERVED).reject();
         });
     }
+    // The container may have a firewall of its own.
+    reset::exempt_prompts(&mut batch);
     // The container's own sockets take their MSS from the route. Do the same for forwarded ones.
     batch.add_rule("forward", |rule| {
         rule.is_syn().clamp_mss_to_route();
@@ -215,9 +218,9 @@ pub fn is_intact(nft: &Nft, family: Family, balance: &Balance) -> io::Result<boo
         .filter(|(vip, backends)| Family::of(**vip) == family && !backends.is_empty())
         .count();
     let fixed = if family == Family::of(DNS_ADDR) {
-        11
+        12
     } else {
-        9
+        10
     };
     Ok(nft.elements(family, VIPS)?.len() == served
         && nft.rules(family.number(), TABLE)?.len() == served + fixed)

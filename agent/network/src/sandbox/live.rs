@@ -19,6 +19,7 @@ use super::snapshot::Snapshot;
 use crate::error::{NetworkError, failed_to};
 use crate::failover::Lost;
 use crate::gateway::Granted;
+use crate::host::connections;
 use crate::host::family::Family;
 use crate::host::netns::{self, Netns};
 use crate::host::nft::{Batch, INGRESS_TABLE, POLICY_TABLE};
@@ -202,6 +203,12 @@ impl LiveSandbox {
         }
         self.ingress_rules = Snapshot::take(&self.netns.nft, INGRESS_TABLE)
             .map_err(failed_to("read the nftables rules for published ports"))?;
+        let has_closed_port = |(targets, _): &Opened| !targets.is_subset(&wanted.0);
+        if self.open.as_ref().is_some_and(has_closed_port)
+            && let Err(error) = connections::check(self.netns.fd())
+        {
+            tracing::warn!(%owner, %error, "cannot reset the connections of an unpublished port");
+        }
         self.open = Some(wanted);
         Ok(())
     }

@@ -1,5 +1,8 @@
-//! Stores and rotates the node's WireGuard key. The key file is in the run directory, so it
-//! survives a restart of `swarmd` but not a reboot.
+//! Stores and rotates the node's WireGuard key.
+//!
+//! Peers learn a key only from the managers. So the key survives a reboot, and changes only on
+//! request: a node must reach its peers while no manager runs. WireGuard itself replaces the session
+//! keys every two minutes, and the node's key cannot decrypt recorded traffic.
 //!
 //! A device has only one key at a time, so a new key is announced to the managers before it is
 //! used. The node switches to the new key once it appears in the endpoint table, which all peers
@@ -8,24 +11,23 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
-use std::time::SystemTime;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use swarm_proto::NodeId;
 use tokio::sync::watch;
 
 use super::device::{Key, public};
-use crate::timing::TUNNEL_KEY_LIFETIME;
 
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Stored {
     /// The (private, public) key in use.
     used: (Key, Key),
     newest: (Key, Key),
-    made: SystemTime,
-    /// The `Network.key_generation` of the last key rotation. A higher value requests a new key.
-    generation: u64,
+    /// The ID of the node that owns the keys. Without an owner they are not written, so that
+    /// machines from one disk image do not share them.
+    node: Option<String>,
 }
 
 impl Stored {
@@ -35,16 +37,39 @@ impl Stored {
         Self {
             used: key,
             newest: key,
-            made: SystemTime::now(),
-            generation: 0,
+            node: None,
         }
+    }
+
+    /// Returns `None` if the file is missing or damaged. The managers then distribute a new key.
+    fn read(file: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(file).ok()?).ok()
+    }
+
+    fn write(&self, path: &Path) -> io::Result<()> {
+        let new = path.with_extension("new");
+        let mut file = File::options()
+            .mode(0o600)
+            .create(true)
+            .write(true)
+            .truncate(true)
+            .open(&new)?;
+        file.write_all(&serde_json::to_vec(self)?)?;
+        file.sync_all()?;
+        fs::rename(new, path)?;
+        File::open(path.parent().unwrap_or(path))?.sync_all()
     }
 }
 
 /// The key in use, and the next one.
 pub struct Keys {
     file: PathBuf,
+    /// The file of release 0.6.0, in the run directory. It stays until the key changes, so that a
+    /// failed upgrade returns to the same key.
+    former_file: PathBuf,
     stored: Stored,
+    /// Whether the last write has failed.
+    is_unsaved: bool,
     announced: watch::Sender<Bytes>,
 }
 
@@ -57,34 +82,63 @@ impl std::fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// Loads the keys from `file`, or generates a key and creates the file.
-    pub fn open(file: PathBuf) -> io::Result<Self> {
-        let stored = fs::read(&file)
-            .ok()
-            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    /// Loads the keys from `former_file` or else from `file`, or generates a key.
+    pub fn open(file: PathBuf, former_file: PathBuf) -> Self {
+        let stored = Stored::read(&former_file).or_else(|| Stored::read(&file));
         let stored = stored.unwrap_or_else(Stored::new);
-        let mut keys = Self {
+        Self {
             file,
+            former_file,
+            announced: watch::Sender::new(stored.newest.1.to_vec().into()),
             stored,
-            announced: watch::Sender::default(),
-        };
-        keys.store(stored)?;
-        Ok(keys)
+            is_unsaved: false,
+        }
     }
 
-    fn store(&mut self, stored: Stored) -> io::Result<()> {
-        let new = self.file.with_extension("new");
-        let mut file = File::options()
-            .mode(0o600)
-            .create(true)
-            .write(true)
-            .truncate(true)
-            .open(&new)?;
-        file.write_all(&serde_json::to_vec(&stored)?)?;
-        fs::rename(new, &self.file)?;
+    fn store(&mut self, stored: Stored) {
+        let is_new = stored.newest != self.stored.newest;
         self.stored = stored;
-        self.announced.send_replace(stored.newest.1.to_vec().into());
-        Ok(())
+        self.save();
+        if is_new {
+            let _ = fs::remove_file(&self.former_file);
+            let public = self.stored.newest.1;
+            self.announced.send_replace(public.to_vec().into());
+        }
+    }
+
+    /// A write error is only logged, because the networks must work on a full disk.
+    fn save(&mut self) {
+        let written = match self.stored.node {
+            Some(_) => self.stored.write(&self.file),
+            None if self.file.exists() => fs::remove_file(&self.file),
+            None => Ok(()),
+        };
+        if let Err(error) = &written
+            && !self.is_unsaved
+        {
+            tracing::warn!(%error, file = %self.file.display(), "cannot store the WireGuard key");
+        }
+        self.is_unsaved = written.is_err();
+    }
+
+    /// Repeats the last write, if it has failed.
+    pub fn retry_save(&mut self) {
+        if self.is_unsaved {
+            self.save();
+        }
+    }
+
+    /// Stores the keys as those of `node`. Replaces them if another node owns them.
+    pub fn assign(&mut self, node: &NodeId) {
+        let keys = match &self.stored.node {
+            Some(owner) if owner == node.as_str() => return,
+            Some(_) => Stored::new(),
+            None => self.stored.clone(),
+        };
+        self.store(Stored {
+            node: Some(node.to_string()),
+            ..keys
+        });
     }
 
     /// Subscribes to the newest public key.
@@ -99,41 +153,29 @@ impl Keys {
 
     /// Switches to the newest key once the managers have distributed it. `known` is this node's
     /// public key in a network's endpoint table.
-    pub fn confirm(&mut self, known: &[u8]) -> io::Result<()> {
+    pub fn confirm(&mut self, known: &[u8]) {
         let Stored { used, newest, .. } = self.stored;
         if used != newest && known == newest.1 {
             self.store(Stored {
                 used: newest,
-                ..self.stored
-            })
-        } else {
-            Ok(())
+                ..self.stored.clone()
+            });
         }
     }
 
-    /// Generates a new key for the managers to distribute, if the current one has expired or if
-    /// `generation`, a counter that requests rotations, has increased since the last rotation.
-    pub fn rotate(&mut self, generation: u64, now: SystemTime) -> io::Result<()> {
-        let old = self.stored;
-        let is_old = now
-            .duration_since(old.made)
-            .is_ok_and(|age| age >= TUNNEL_KEY_LIFETIME);
-        if old.used == old.newest && (is_old || generation > old.generation) {
+    /// Generates a new key for the managers to distribute, unless they are distributing one.
+    pub fn rotate(&mut self) {
+        if self.stored.used == self.stored.newest {
             self.store(Stored {
-                used: old.used,
-                made: now,
-                generation: generation.max(old.generation),
-                ..Stored::new()
-            })
-        } else {
-            Ok(())
+                newest: Stored::new().newest,
+                ..self.stored.clone()
+            });
         }
     }
 
-    /// Replaces the key when the node leaves its swarm, so that the next swarm sees a different
-    /// one.
-    pub fn forget(&mut self) -> io::Result<()> {
-        self.store(Stored::new())
+    /// Replaces the keys with one that no peer knows, and deletes the stored ones.
+    pub fn forget(&mut self) {
+        self.store(Stored::new());
     }
 }
 
@@ -141,22 +183,76 @@ impl Keys {
 mod tests {
     use super::*;
 
+    fn open(dir: &Path) -> Keys {
+        Keys::open(dir.join("key.json"), dir.join("former"))
+    }
+
     #[test]
     fn the_old_key_is_used_until_the_new_one_is_confirmed_even_across_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || Keys::open(dir.path().join("keys")).unwrap();
-        let (mut keys, now) = (open(), SystemTime::now());
+        let mut keys = open(dir.path());
+        keys.assign(&"a".into());
         let first = keys.used();
-        keys.rotate(0, now).unwrap();
         assert_eq!(keys.announced().borrow()[..], first.1);
-        keys.rotate(0, now + TUNNEL_KEY_LIFETIME).unwrap();
+        keys.rotate();
         let next = keys.announced().borrow().clone();
         assert_ne!(next[..], first.1);
-        let mut keys = open();
-        keys.rotate(7, now).unwrap();
-        keys.confirm(&first.1).unwrap();
+        let mut keys = open(dir.path());
+        keys.rotate();
+        keys.confirm(&first.1);
         assert_eq!(keys.used(), first);
-        keys.confirm(&next).unwrap();
-        assert_eq!(open().used().1, next[..]);
+        keys.confirm(&next);
+        assert_eq!(open(dir.path()).used().1, next[..]);
+    }
+
+    #[test]
+    fn a_key_is_kept_only_for_the_node_that_owns_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut keys = open(dir.path());
+        assert_ne!(open(dir.path()).used(), keys.used());
+        keys.assign(&"a".into());
+        let mut copy = open(dir.path());
+        copy.assign(&"a".into());
+        assert_eq!(copy.used(), keys.used());
+        copy.assign(&"b".into());
+        assert_ne!(copy.used(), keys.used());
+        assert_eq!(copy.announced().borrow()[..], copy.used().1);
+        copy.forget();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn an_upgraded_node_keeps_its_key_until_the_next_rotation() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = Stored::new().used;
+        let former = serde_json::json!({
+            "used": key,
+            "newest": key,
+            "made": {"secs_since_epoch": 1, "nanos_since_epoch": 0},
+            "generation": 0,
+        });
+        fs::write(dir.path().join("former"), former.to_string()).unwrap();
+        let mut keys = open(dir.path());
+        keys.assign(&"a".into());
+        assert_eq!(Stored::read(&keys.file).unwrap().used, key);
+        assert!(keys.former_file.exists());
+        keys.rotate();
+        let next = keys.announced().borrow().clone();
+        assert_eq!(*open(dir.path()).announced().borrow(), next);
+    }
+
+    #[test]
+    fn a_rotation_completes_although_the_key_cannot_be_stored_until_later() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut keys = open(&dir.path().join("missing"));
+        keys.assign(&"a".into());
+        let first = keys.used();
+        keys.rotate();
+        let next = keys.announced().borrow().clone();
+        keys.confirm(&next);
+        assert_ne!(keys.used(), first);
+        fs::create_dir(dir.path().join("missing")).unwrap();
+        keys.retry_save();
+        assert_eq!(open(&dir.path().join("missing")).used(), keys.used());
     }
 }

@@ -105,11 +105,3 @@ pub fn forward(netns: &Netns, relay: &Relay) -> io::Result<()> {
     netns.nft.commit(batch)?;
     set_sysctls(netns, &[("ipv4/ip_forward", "1"), FRAGMENT_TIMEOUT])
 }
-
-/// Stops forwarding, and removes all of these rules.
-pub fn clear(netns: &Netns) -> io::Result<()> {
-    set_sysctls(netns, &[("ipv4/ip_forward", "0")])?;
-    [OUTSIDERS, DETOUR, RELAY]
-        .into_iter()
-        .try_for_each(|name| netns.nft.commit(empty_table(name)))
-}

@@ -51,10 +51,12 @@ pub fn choose_vteps(view: &mut NetworkView, node: &str, local: IpNet) {
             _ => continue,
         };
         if vtep != row.vtep {
-            let row = EndpointEntry {
-                vtep,
-                ..EndpointEntry::clone(row)
-            };
+            let mut row = EndpointEntry::clone(row);
+            let private = std::mem::replace(&mut row.vtep, vtep);
+            // The node may still send from its private address.
+            if let Some(peer) = row.peer.as_mut().filter(|_| row.node_id != node) {
+                peer.tunnel_endpoints.push(private);
+            }
             changed.push((id.clone(), Arc::new(row)));
         }
     }

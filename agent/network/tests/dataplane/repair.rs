@@ -209,7 +209,8 @@ async fn external_changes_to_the_host_are_repaired() {
     }
     // The namespace file is restored too; entering the container's network needs it.
     let file = one.netns.display();
-    run(&format!("umount -l {file}; rm {file}"));
+    // Unlinking it in a private mount namespace detaches the mount everywhere in one step.
+    run(&format!("unshare -m sh -c 'umount -l {file}; rm {file}'"));
     eventually("the namespace has its file again", || {
         run("cat /proc/mounts").contains(&file.to_string())
     });

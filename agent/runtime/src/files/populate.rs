@@ -15,6 +15,7 @@ use std::path::Path;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use rustix::fs::{RenameFlags, renameat_with, syncfs};
 use rustix::io::Errno;
+use swarm_sys::writeback::skip_past_errors;
 use swarm_sys::{metadata, tree};
 
 use super::copy::{copy, is_empty};
@@ -34,6 +35,9 @@ pub(crate) fn populate(root: &OwnedFd, from: &Path, fill: &Fill) -> io::Result<(
         // A subpath may be a file. If it is invalid, mounting it reports the error.
         Err(_) => return Ok(()),
     };
+    if has_files_to_copy(root, from, &to).unwrap_or(false) {
+        skip_past_errors(&to);
+    }
     let copied = if is_on_parent_mount(fill) {
         match copy_through_scratch(root, from, fill, &to) {
             // A quota project or a subvolume also stops renames.
@@ -48,6 +52,10 @@ pub(crate) fn populate(root: &OwnedFd, from: &Path, fill: &Fill) -> io::Result<(
         Err(err) if is_refusal(&err) && is_empty(&to).unwrap_or(true) => Ok(()),
         copied => copied,
     }
+}
+
+fn has_files_to_copy(root: &OwnedFd, from: &Path, to: &File) -> io::Result<bool> {
+    Ok(is_empty(to)? && !is_empty(&tree::open_dir(root, from)?.into())?)
 }
 
 fn is_refusal(err: &io::Error) -> bool {

@@ -146,6 +146,7 @@ pub fn copy_into(from: &Place, to: &Place, target: Target) -> io::Result<bool> {
         return Ok(true);
     }
     let target = to.create()?;
+    swarm_sys::writeback::skip_past_errors(&target);
     if tree::lstat(&target, Path::new(COPIED))?.is_none() {
         remove(&target, COPYING)?;
         mkdirat(&target, COPYING, Mode::RWXU)?;

@@ -30,7 +30,7 @@ pub(crate) enum View {
     Running(i32),
     /// A stopped container, described by its shim configuration and its directory.
     Stopped(Box<ShimConfig>, PathBuf),
-    /// A stopped container without its volumes and bind mounts.
+    /// A stopped container without its volumes and bind mounts, read-only.
     Bare(Box<ShimConfig>, PathBuf),
 }
 
@@ -62,9 +62,12 @@ impl View {
                 unshare(CloneFlags::CLONE_NEWNS)?;
                 let none = None::<&str>;
                 mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
-                mount_root(config, dir).map_err(io::Error::other)?;
                 if let Self::Stopped(..) = self {
+                    mount_root(config, dir, MsFlags::empty()).map_err(io::Error::other)?;
                     mount_volumes(dir)?;
+                } else {
+                    // Unmounting a writable overlay would sync the whole file system below it.
+                    mount_root(config, dir, MsFlags::MS_RDONLY).map_err(io::Error::other)?;
                 }
                 dir.join(names::ROOTFS)
             }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 use swarm_image::{ImageConfig, ImageProcess, ImageRecord, ImageStore};
+use swarm_proto::host::DEFAULT_APPARMOR_PROFILE;
 use swarm_proto::secret_env;
 use swarm_proto::v1::{HostOptions, LogDriver};
 use swarm_sys::owner::Owner;
@@ -215,7 +216,7 @@ impl OciRuntime {
                 .edit_mounts()
                 .push(mounts::file(&source, &file.target));
         }
-        let profile = self.apparmor_profile(&config.host).await;
+        let profile = self.apparmor_profile(&config.host).await?;
         bundle.spec.edit_process().set_apparmor_profile(profile);
         Ok(())
     }
@@ -245,15 +246,25 @@ impl OciRuntime {
         })
     }
 
-    /// Returns the AppArmor profile for a container, if the kernel supports AppArmor.
-    async fn apparmor_profile(&self, host: &HostOptions) -> Option<String> {
-        let wanted = options::apparmor_profile(host);
-        if host.privileged || wanted == Some("unconfined") {
-            return None;
+    /// Returns the AppArmor profile for a container. Fails if it names one that the kernel cannot
+    /// apply.
+    async fn apparmor_profile(&self, host: &HostOptions) -> Result<Option<String>, RuntimeError> {
+        match options::apparmor_profile(host) {
+            Some("unconfined") => Ok(None),
+            None if host.privileged => Ok(None),
+            None | Some(DEFAULT_APPARMOR_PROFILE) => Ok(self.default_apparmor_profile().await),
+            Some(name) if apparmor::is_enabled() => Ok(Some(name.to_owned())),
+            Some(name) => Err(RuntimeError::InvalidConfig(format!(
+                "cannot apply the AppArmor profile {name:?}, because this node's kernel has no AppArmor: use a node that has the profile, or remove the security option"
+            ))),
         }
+    }
+
+    /// Returns the default AppArmor profile, if the kernel supports AppArmor.
+    async fn default_apparmor_profile(&self) -> Option<String> {
         let profile = tokio::task::spawn_blocking(apparmor::profile).await;
         match profile.expect("the AppArmor profile task should not panic") {
-            Ok(profile) => profile.map(|default| wanted.unwrap_or(default).to_owned()),
+            Ok(profile) => profile.map(str::to_owned),
             Err(reason) => {
                 if !self.warned_no_apparmor.swap(true, Ordering::Relaxed) {
                     tracing::warn!(%reason, "cannot load the AppArmor profile; containers run without one");

@@ -131,14 +131,22 @@ impl StandaloneRuntime for OciRuntime {
         }
         let make = async {
             let (dir, run_dir) = self.prepare(&config, None).await?;
+            // Sync before writing the marker, so that after a power failure the container is
+            // either complete or absent.
+            let sync = |dir: PathBuf| {
+                blocking("create container root file system", move || {
+                    Ok(nix::unistd::syncfs(File::open(dir)?)?)
+                })
+            };
+            if sync(dir.clone()).await.is_err() {
+                // The error may be an old one of another file, and is reported only once.
+                self.prepare(&config, None).await?;
+                sync(dir.clone()).await?;
+            }
             blocking("create container root file system", move || {
                 remove_tree(&run_dir)?;
-                // Sync before writing the marker, so that after a power failure the container
-                // is either complete or absent.
-                let handle = File::open(&dir)?;
-                nix::unistd::syncfs(&handle)?;
                 File::create(dir.join(names::ROOTFS_CREATED))?.sync_all()?;
-                handle.sync_all()
+                File::open(&dir)?.sync_all()
             })
             .await
         };

@@ -1,7 +1,7 @@
 //! The container shim: the process that supervises one container.
 //!
 //! The shim is a small process with one thread, and another for a fence. It mounts the root file system in a private mount
-//! namespace (so nothing needs unmounting when it exits), creates the container, starts it on
+//! namespace (which ends with it, but see `unmount.rs`), creates the container, starts it on
 //! command, and writes its output and exit status to files. It outlives the agent and does not
 //! depend on it. The shim never uses the network.
 //!
@@ -21,6 +21,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
+use nix::mount::MsFlags;
 use nix::unistd::{ForkResult, fork};
 use swarm_sys::process::Process;
 
@@ -29,6 +30,7 @@ use super::children::{become_reaper, in_child};
 use super::error::{ShimError, cannot, syscall_cannot};
 use super::record::{ShimConfig, load, names, write_json};
 use super::stdio::{listen, null_stdio};
+use super::unmount::LateUnmount;
 use super::{engine, files, rootfs};
 use crate::logs::file::{LogLimits, LogWriter};
 
@@ -71,15 +73,25 @@ pub(super) fn run(dir: &Path) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    let unmount = LateUnmount::prepare(&config);
+    let leave_root = || {
+        if let Some(unmount) = unmount {
+            // If this fails, the shim's exit unmounts the root, which only takes longer.
+            let _ = unmount.start(dir);
+        }
+    };
     match rootfs::unshare_mounts(shared).and_then(|()| prepare(&config, dir)) {
         Ok(shim) => {
             println!("ok {}", shim.init_pid());
             let _ = io::stdout().flush();
             let _ = null_stdio();
             shim.serve();
+            leave_root();
             ExitCode::SUCCESS
         }
         Err(reason) => {
+            // This comes first, because the agent kills a shim that has reported an error.
+            leave_root();
             println!("error {}", reason.to_string().replace('\n', " "));
             ExitCode::FAILURE
         }
@@ -102,7 +114,7 @@ fn prepare<'a>(config: &'a ShimConfig, dir: &'a Path) -> Result<Shim<'a>, ShimEr
     // Mount the volume subpaths before the root, because creating a mount point requires knowing
     // whether its source is a file or a directory.
     rootfs::mount_subpaths(&config.parts, &dir.join(names::PARTS))?;
-    rootfs::mount_root(config, dir)?;
+    rootfs::mount_root(config, dir, MsFlags::empty())?;
     if config.has_files {
         files::receive(&dir.join(names::FILES))?;
     }

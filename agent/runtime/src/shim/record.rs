@@ -6,13 +6,12 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use oci_spec::runtime::LinuxCapabilities;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use swarm_sys::owner::Owner;
 use swarm_sys::process::Process;
 
 use super::entry::DeferredSetup;
+use super::migrations;
 use crate::Exit;
 use crate::json_file::{self, JsonFileError};
 use crate::logs::metadata::LogMetadata;
@@ -150,35 +149,9 @@ pub(crate) mod names {
 pub(crate) fn load(dir: &Path) -> Result<ShimConfig, JsonFileError> {
     let mut config: ShimConfig = json_file::read(dir, names::CONFIG)?;
     if config.engine.is_none() && config.aside.is_none() {
-        // Continue if the old format cannot be converted, because only `exec` needs these settings.
-        // The rest of the configuration is still needed to stop the container and to protect its
-        // image from garbage collection.
-        config.aside = migrate_deferred_setup(dir)
-            .inspect_err(
-                |err| tracing::warn!(dir = %dir.display(), %err, "cannot migrate the container's configuration from an earlier release; exec will fail"),
-            )
-            .ok();
+        config.aside = migrations::deferred_setup(dir, names::CONFIG);
     }
     Ok(config)
-}
-
-/// Builds the [`DeferredSetup`] for a container created by the first swarmd release. That release
-/// stored the capabilities at the top level of `shim.json` and the other settings in the OCI
-/// configuration.
-fn migrate_deferred_setup(dir: &Path) -> Result<DeferredSetup, JsonFileError> {
-    #[derive(Deserialize)]
-    struct FirstRelease {
-        capabilities: LinuxCapabilities,
-    }
-    // Read the capabilities from `shim.json`. Those in the OCI spec include CAP_SYS_ADMIN, which is
-    // granted only during setup.
-    let FirstRelease { capabilities } = json_file::read(dir, names::CONFIG)?;
-    let spec: Value = json_file::read(dir, "config.json")?;
-    Ok(DeferredSetup {
-        capabilities,
-        dir: spec["process"]["cwd"].as_str().unwrap_or("/").into(),
-        read_only: spec["root"]["readonly"] == true,
-    })
 }
 
 /// Returns the process that is recorded at `path`, if it is alive.
@@ -226,6 +199,7 @@ pub(crate) fn read_exit(dir: &Path) -> Option<Exit> {
 
 #[cfg(test)]
 mod tests {
+    use oci_spec::runtime::LinuxCapabilities;
     use serde_json::json;
 
     use super::*;

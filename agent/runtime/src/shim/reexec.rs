@@ -1,11 +1,9 @@
 //! The entry point of the shims and the watchdog, which dispatches on the first argument.
 
 use std::ffi::OsString;
-use std::os::unix::process::CommandExt as _;
-use std::path::Path;
 use std::process::ExitCode;
 
-use super::program::{self, Program};
+use super::program;
 use super::{container, exec};
 use crate::watchdog;
 
@@ -30,9 +28,6 @@ pub fn reexec() -> Option<ExitCode> {
         container::COMMAND => |args| Some(container::run(args.first()?.as_ref())),
         exec::COMMAND => |args| Some(exec::run(args.first()?.as_ref())),
         watchdog::COMMAND => |args| Some(watchdog::run(args.iter().filter_map(|it| it.to_str()))),
-        // A swarmd of an earlier release sends these after its file has been replaced by this one.
-        "shim" => |args| Some(seal(container::COMMAND, args)),
-        "exec-shim" => |args| Some(seal(exec::COMMAND, args)),
         _ => return None,
     };
     // The kernel has named the process after the descriptor that it was started from.
@@ -43,14 +38,4 @@ pub fn reexec() -> Option<ExitCode> {
 fn usage(what: &str) -> ExitCode {
     eprintln!("{what} is an internal command and must be started by swarmd");
     ExitCode::from(2)
-}
-
-/// Executes this binary again as a read-only [`Program`]. Returns only on failure.
-fn seal(command: &str, args: &[OsString]) -> ExitCode {
-    let error = match Program::open(Path::new("/proc/self/exe")) {
-        Ok(program) => program.command().arg(command).args(args).exec(),
-        Err(error) => error,
-    };
-    eprintln!("cannot start {command}: {error}");
-    ExitCode::FAILURE
 }

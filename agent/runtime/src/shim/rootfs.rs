@@ -88,7 +88,7 @@ pub(crate) fn complete(root: &Path) -> Result<(), ShimError> {
 
 /// Mounts the overlay of the image layers and the container's writable layer. Changes the working
 /// directory to `/`.
-pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), RootError> {
+pub(crate) fn mount_root(config: &ShimConfig, dir: &Path, flags: MsFlags) -> Result<(), RootError> {
     let open = |path: &Path| File::open(path).map_err(|err| RootError::Open(path.to_owned(), err));
     let rootfs = dir.join(names::ROOTFS);
     let mut lower = Vec::new();
@@ -112,42 +112,28 @@ pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), RootErro
         .iter()
         .map(|file| file.as_raw_fd().to_string())
         .collect();
-    let options = format!(
+    let mut options = format!(
         "lowerdir={},upperdir={},workdir={}",
         lower.join(":"),
         upper.as_raw_fd(),
         work.as_raw_fd()
     );
+    if !config.standalone {
+        // With an index, the files of an ended task could not be read before its late unmount.
+        options += ",index=off";
+    }
     let none = None::<&str>;
     let mount = || -> io::Result<()> {
+        // The kernel refuses a layer with this mark of a volatile mount, which 0.6.0 has made.
+        tree::remove_tree(&dir.join("work/work/incompat"))?;
         std::env::set_current_dir("/proc/self/fd")?;
-        if config.standalone {
-            mount_overlay(&rootfs, &options)?;
-        } else {
-            mount_volatile(&rootfs, &options, &dir.join("work"))?;
-        }
+        let kind = Some("overlay");
+        mount(kind, &rootfs, kind, flags, Some(options.as_str()))?;
         std::env::set_current_dir("/")?;
         Ok(mount(none, &rootfs, none, MsFlags::MS_PRIVATE, none)?)
     };
     let layers = config.layers.len();
     mount().map_err(|source| RootError::Overlay { layers, source })
-}
-
-fn mount_overlay(target: &Path, options: &str) -> nix::Result<()> {
-    let kind = Some("overlay");
-    mount(kind, target, kind, MsFlags::empty(), Some(options))
-}
-
-/// Mounts an overlay whose writable layer is never synced, as befits that of a task, which no restart
-/// uses again. Unmounting any other overlay syncs the whole file system below it.
-fn mount_volatile(target: &Path, options: &str, work: &Path) -> io::Result<()> {
-    // The kernel refuses a layer that an earlier volatile mount has marked.
-    tree::remove_tree(&work.join("work/incompat"))?;
-    match mount_overlay(target, &format!("{options},volatile")) {
-        // The option needs Linux 5.10.
-        Err(nix::Error::EINVAL) => Ok(mount_overlay(target, options)?),
-        mounted => Ok(mounted?),
-    }
 }
 
 /// Mounts the `/dev/shm` of the container with init process `pid` at `target`. The caller must be

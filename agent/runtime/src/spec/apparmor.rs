@@ -6,8 +6,8 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
-/// Docker's name for the profile, so that a profile loaded by Docker is reused.
-const NAME: &str = "docker-default";
+// Docker's name for the profile, so that a profile loaded by Docker is reused.
+use swarm_proto::host::DEFAULT_APPARMOR_PROFILE as NAME;
 
 /// The profile. It denies mounting, the kernel crypto API, and tracing or signalling processes with
 /// other profiles. It denies writes to /proc except for process directories and shared memory
@@ -64,6 +64,12 @@ pub(crate) enum LoadError {
     Rejected(ExitStatus, String),
 }
 
+/// Returns whether the kernel enforces AppArmor profiles.
+pub(crate) fn is_enabled() -> bool {
+    let enabled = fs::read_to_string("/sys/module/apparmor/parameters/enabled");
+    enabled.is_ok_and(|enabled| enabled.starts_with('Y'))
+}
+
 /// Returns the profile name for a new container, or `None` if the kernel has no AppArmor. Loads the
 /// profile if it is missing, for example after an AppArmor upgrade. Blocking.
 ///
@@ -71,8 +77,7 @@ pub(crate) enum LoadError {
 /// Fails if AppArmor is enabled but the profile cannot be loaded. Containers then run without it,
 /// as in Docker.
 pub(crate) fn profile() -> Result<Option<&'static str>, LoadError> {
-    let enabled = fs::read_to_string("/sys/module/apparmor/parameters/enabled");
-    if !enabled.is_ok_and(|enabled| enabled.starts_with('Y')) {
+    if !is_enabled() {
         return Ok(None);
     }
 

@@ -82,34 +82,50 @@ pub(crate) struct Hook {
     pub timeout: Option<i64>,
 }
 
-/// Reads the CDI specs in `dirs`, lowest priority first, with blocking I/O. An unreadable file causes
-/// only a warning, because it may describe a device that the container does not need.
-pub(super) fn read(dirs: &[PathBuf]) -> Vec<Description> {
-    let paths = dirs.iter().flat_map(|dir| spec_files(dir));
+/// A CDI spec, or a directory of them, that cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read {}: {cause}; correct or remove it", path.display())]
+pub(super) struct Unreadable {
+    path: PathBuf,
+    cause: FileError,
+}
 
-    let mut found = Vec::new();
-    for path in paths {
-        match read_file(&path) {
-            Ok(description) => found.push(description),
-            Err(error) => {
-                let reason = error.to_string();
-                tracing::warn!(path = %path.display(), reason, "skipping an invalid CDI spec")
+/// Reads the CDI specs in `dirs`, lowest priority first, with blocking I/O. Also returns those that
+/// cannot be read, which may describe only devices that the container does not need.
+pub(super) fn read(dirs: &[PathBuf]) -> (Vec<Description>, Vec<Unreadable>) {
+    let (mut found, mut unreadable) = (Vec::new(), Vec::new());
+    for dir in dirs {
+        let paths = spec_files(dir).unwrap_or_else(|error| {
+            unreadable.push(Unreadable {
+                path: dir.clone(),
+                cause: error.into(),
+            });
+            Vec::new()
+        });
+        for path in paths {
+            match read_file(&path) {
+                Ok(description) => found.push(description),
+                Err(cause) => unreadable.push(Unreadable { path, cause }),
             }
         }
     }
-    found
+    (found, unreadable)
 }
 
-/// Lists the CDI spec files in `dir`, sorted by name.
-fn spec_files(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
+/// Lists the CDI spec files in `dir`, sorted by name. A driver may create the directory later.
+fn spec_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let paths = entries.map(|entry| Ok(entry?.path()));
+    let mut paths: Vec<PathBuf> = paths.collect::<std::io::Result<_>>()?;
     paths.retain(|path| {
         let extension = path.extension().and_then(|end| end.to_str());
         matches!(extension, Some("json" | "yaml" | "yml"))
     });
     paths.sort();
-    paths
+    Ok(paths)
 }
 
 /// Why a file is not a usable CDI spec.
@@ -356,7 +372,7 @@ containerEdits:
             fs::write(dir.join("spec.yaml"), spec).unwrap();
             dir
         });
-        let descriptions = read(&dirs);
+        let (descriptions, _) = read(&dirs);
         assert_eq!(find(&descriptions, "x/y=d").unwrap().1.env, ["DIR=a"]);
     }
 

@@ -69,13 +69,9 @@ pub(crate) fn devices(
     let mut found = Vec::new();
     let (named, paths): (Vec<_>, Vec<_>) =
         options.devices.iter().partition(|device| device.has_name());
-    let descriptions = if named.is_empty() && reserved.is_empty() {
-        Vec::new()
-    } else {
-        cdi::read(descriptions)
-    };
-    let named = named.iter().map(|device| device.path_on_host.clone());
-    let named: Vec<String> = named.chain(usable(reserved, &descriptions)).collect();
+    let mut named = Vec::from_iter(named.iter().map(|device| device.path_on_host.clone()));
+    let descriptions = descriptions_for(&named, reserved, descriptions)?;
+    named.extend(usable(reserved, &descriptions));
     let named = by_name(&named, &descriptions, &mut found)?;
     if options.privileged {
         devices_below(Path::new("/dev"), Path::new("/dev"), "rwm", 0, &mut found);
@@ -122,6 +118,34 @@ pub(crate) fn devices(
     found.retain(|device| seen.insert(device.node.path().clone()));
     found.reverse();
     Ok((found, named))
+}
+
+/// Reads the CDI specs in `dirs`. Fails if one cannot be read, and the others lack a `named` device or
+/// a `reserved` GPU.
+fn descriptions_for(
+    named: &[String],
+    reserved: &[(String, String)],
+    dirs: &[PathBuf],
+) -> Result<Vec<Description>, RuntimeError> {
+    if named.is_empty() && reserved.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (found, unreadable) = cdi::read(dirs);
+    let lacks_gpu = |(kind, name): &&(String, String)| {
+        let is_gpu = name.starts_with("GPU-") || kind.to_ascii_lowercase().ends_with("gpu");
+        is_gpu && cdi::of_resource(&found, kind, name).is_none()
+    };
+    let device = named.iter().find(|name| cdi::find(&found, name).is_err());
+    let lacking = device.or_else(|| reserved.iter().find(lacks_gpu).map(|(_, name)| name));
+    if let Some((name, why)) = lacking.zip(unreadable.first()) {
+        return Err(RuntimeError::InvalidConfig(format!(
+            "cannot find CDI device {name}: {why}"
+        )));
+    }
+    for error in unreadable {
+        tracing::warn!(%error, "skipping an invalid CDI spec");
+    }
+    Ok(found)
 }
 
 /// Returns the CDI names of those generic resources that are usable devices on this node. The task
@@ -329,5 +353,19 @@ mod tests {
         let (found, _) = devices(&HostOptions::default(), &reserved, &dirs).unwrap();
         let paths: Vec<_> = found.iter().map(|device| device.node.path()).collect();
         assert_eq!(paths, [Path::new("/dev/red")]);
+    }
+
+    #[test]
+    fn an_unreadable_spec_fails_only_the_containers_that_may_need_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = [dir.path().to_owned(), dir.path().join("absent")];
+        let reserve = |kind: &str| descriptions_for(&[], &[(kind.into(), "0".into())], &dirs);
+        assert!(reserve("gpu").is_ok());
+        fs::write(dir.path().join("nvidia.yaml"), "[").unwrap();
+        assert!(reserve("ssd").is_ok());
+        let named = descriptions_for(&["nvidia.com/gpu=0".to_owned()], &[], &dirs);
+        for error in [reserve("gpu").unwrap_err(), named.unwrap_err()] {
+            assert!(error.to_string().contains("nvidia.yaml"), "{error}");
+        }
     }
 }

@@ -292,9 +292,12 @@ fn security(spec: &mut Spec, options: &HostOptions) -> Result<(), RuntimeError> 
             SecurityOption::NoNewPrivileges(true) => {
                 spec.edit_process().set_no_new_privileges(Some(true));
             }
-            SecurityOption::NoNewPrivileges(false)
-            | SecurityOption::WritableCgroups(false)
-            | SecurityOption::SeccompBuiltin => {}
+            SecurityOption::NoNewPrivileges(false) | SecurityOption::WritableCgroups(false) => {}
+            SecurityOption::SeccompBuiltin => {
+                let capabilities = bounding_set(spec.edit_process());
+                let filter = seccomp::default_filter(&capabilities, std::env::consts::ARCH);
+                spec.edit_linux().set_seccomp(Some(filter));
+            }
             SecurityOption::SeccompUnconfined => _ = spec.edit_linux().set_seccomp(None),
             SecurityOption::SeccompProfile(profile) => {
                 let capabilities = bounding_set(spec.edit_process());
@@ -306,8 +309,8 @@ fn security(spec: &mut Spec, options: &HostOptions) -> Result<(), RuntimeError> 
             SecurityOption::WritableCgroups(true) => make_writable(spec, "cgroup"),
             // Applied by `SystemPaths`.
             SecurityOption::SystemPathsUnconfined => {}
-            // As in Docker, AppArmor and SELinux options are ignored if the kernel lacks the
-            // feature. The caller applies the AppArmor profile.
+            // The caller applies the AppArmor profile. A label that would confine the container is
+            // rejected when it is requested.
             SecurityOption::AppArmor(_) | SecurityOption::Label(_) => {}
         }
     }

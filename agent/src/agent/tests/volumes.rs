@@ -98,6 +98,13 @@ impl Tasks for Records {
         Err(Status::unimplemented("no task is restarted here"))
     }
 
+    async fn report_access(
+        &self,
+        _: Call<swarm_proto::v1::ReportAccessRequest>,
+    ) -> Result<Response<swarm_proto::v1::ReportAccessResponse>, Status> {
+        Err(Status::unimplemented("no user enters a task here"))
+    }
+
     async fn report_usage(
         &self,
         _: Call<UsageReport>,
@@ -287,25 +294,21 @@ async fn a_task_that_waits_for_a_manager_says_so_and_can_be_shut_down() {
 }
 
 #[tokio::test]
-async fn with_older_managers_a_task_uses_any_copy_but_a_frozen_or_superseded_one() {
-    for (role, outcome) in [
-        (VolumeRole::Active, TaskState::Running),
-        (VolumeRole::Superseded, TaskState::Rejected),
-    ] {
-        let rig = Rig::new().await;
-        let store = rig.store().await;
-        let unknown = "/swarm.v1.NodeVolumes/BindVolume is not a method that node1 may call";
-        rig.fail_binds(Some(Status::permission_denied(unknown)));
-        store.create_volume(data()).await.unwrap();
-        give_role(&store, VolumeRole::Frozen).await;
-        let _agent = rig
-            .agent_with(&store, 1, vec![user("a", 1, TaskState::Running)])
-            .await;
-        rig.waits_for("a", "the move of volume data to node h2")
-            .await;
-        give_role(&store, role).await;
-        rig.reaches("a", outcome).await;
-    }
+async fn a_task_waits_for_the_end_of_a_move_and_then_for_consent() {
+    let rig = Rig::new().await;
+    let store = rig.store().await;
+    rig.fail_binds(Some(Status::unimplemented("")));
+    store.create_volume(data()).await.unwrap();
+    give_role(&store, VolumeRole::Frozen).await;
+    let _agent = rig
+        .agent_with(&store, 1, vec![user("a", 1, TaskState::Running)])
+        .await;
+    rig.waits_for("a", "the move of volume data to node h2")
+        .await;
+    give_role(&store, VolumeRole::Active).await;
+    rig.waits_for("a", "waiting for a manager").await;
+    rig.fail_binds(None);
+    rig.reaches("a", TaskState::Running).await;
 }
 
 #[tokio::test]

@@ -1,9 +1,11 @@
 //! Encodes changes as the keys and values to write. Pure.
 
+use std::borrow::Cow;
+
 use imbl::ordmap::DiffItem;
 use prost::Message;
 use swarm_network::NetworkView;
-use swarm_proto::v1::{SessionInfo, Task};
+use swarm_proto::v1::{RegistryAuth, SessionInfo, Task};
 use swarm_proto::{NetworkId, TaskId};
 
 use super::contents::TaskRecord;
@@ -22,9 +24,9 @@ impl WriteBatch {
         self.writes.is_empty()
     }
 
-    /// Stores a task that was assigned again after its removal.
+    /// Stores a task, without its registry logins.
     pub fn task(&mut self, task: &Task) {
-        self.put(format!("t/{}", task.id), task);
+        self.put(format!("t/{}", task.id), &*stored_form(task));
     }
 
     /// Stores a task's progress.
@@ -58,12 +60,10 @@ impl WriteBatch {
         for item in old.tasks.diff(&new.tasks) {
             match item {
                 DiffItem::Add(id, task) => {
-                    self.put(format!("t/{id}"), task.as_ref());
+                    self.task(task);
                     self.delete(format!("x/{id}"));
                 }
-                DiffItem::Update {
-                    new: (id, task), ..
-                } => self.put(format!("t/{id}"), task.as_ref()),
+                DiffItem::Update { new: (_, task), .. } => self.task(task),
                 DiffItem::Remove(id, _) => self.writes.push((format!("x/{id}"), Some(Vec::new()))),
             }
         }
@@ -124,4 +124,15 @@ impl WriteBatch {
     fn delete(&mut self, key: String) {
         self.writes.push((key, None));
     }
+}
+
+/// Returns the task as the disk may hold it. The next session brings its logins again.
+fn stored_form(task: &Task) -> Cow<'_, Task> {
+    let mut task = Cow::Borrowed(task);
+    if task.logins().next().is_some()
+        && let Some(spec) = &mut task.to_mut().spec
+    {
+        spec.map_logins(|_| Some(RegistryAuth::hidden()));
+    }
+    task
 }

@@ -148,6 +148,9 @@ impl Records {
             state.held.networks.insert(id, Arc::new(view));
         }
         for (id, task) in tasks {
+            if task.id != id.as_str() {
+                return Err((format!("t/{id}"), "the task has another ID".to_owned()));
+            }
             let task = Arc::new(task);
             // A task that was assigned but not yet started has no progress record.
             let record = progress.remove(&id).unwrap_or_default();

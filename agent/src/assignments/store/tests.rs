@@ -1,7 +1,8 @@
 use swarm_disk::memory::MemoryDisk;
 use swarm_disk::{Changes, Database, SystemDisk, Tree};
 use swarm_network::NetworkView;
-use swarm_proto::v1::{ContainerSpec, EndpointEntry, Task, TaskSpec};
+use swarm_proto::hidden::HIDDEN;
+use swarm_proto::v1::{ContainerSpec, EndpointEntry, OneOffSpec, RegistryAuth, Task, TaskSpec};
 use swarm_proto::{NetworkId, TaskId};
 
 use super::records::{FORMAT, part_key};
@@ -270,4 +271,93 @@ async fn on_one_thread_a_crash_loses_nothing_that_was_committed() {
         .await
         .unwrap();
     assert_eq!(state.held, first);
+}
+
+const PASSWORD: &str = "registry-hunter2";
+
+fn with_login(id: &str, password: &str) -> Arc<Task> {
+    let mut task = Task::clone(&task(id, 20 << 10));
+    let spec = task.spec.as_mut().unwrap();
+    let login = Some(RegistryAuth {
+        password: password.to_owned(),
+        ..RegistryAuth::default()
+    });
+    spec.pre_start = vec![OneOffSpec {
+        pull_auth: login.clone(),
+        ..OneOffSpec::default()
+    }];
+    spec.container.as_mut().unwrap().pull_auth = login;
+    Arc::new(task)
+}
+
+fn has_password(data_dir: &Path) -> bool {
+    let files = SystemDisk.list(&data_dir.join("agent")).unwrap();
+    let mut contents = files.iter().filter_map(|file| std::fs::read(file).ok());
+    contents.any(|bytes| String::from_utf8_lossy(&bytes).contains(PASSWORD))
+}
+
+/// Writes a store with the task "a" as release 0.6.0 did. Without `is_kept`, only an overwritten
+/// version of the task has had the password.
+async fn write_as_earlier_release(data_dir: &Path, is_kept: bool) -> AssignmentState {
+    let (store, _) = open(data_dir).await.unwrap();
+    let assigned = held(7, &[with_login("a", HIDDEN)], 3);
+    write(&store, &AssignmentState::default(), &assigned).await;
+    let mut batch = WriteBatch::default();
+    let record = prost::Message::encode_to_vec(&*with_login("a", PASSWORD));
+    batch.writes.push(("t/a".to_owned(), Some(record)));
+    store.commit(batch).await.unwrap();
+    if !is_kept {
+        write(&store, &AssignmentState::default(), &assigned).await;
+        std::fs::remove_file(data_dir.join("agent/without-logins")).unwrap();
+    }
+    drop(store);
+    assert!(has_password(data_dir));
+    assigned
+}
+
+#[tokio::test]
+async fn a_registry_password_never_reaches_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path()).await.unwrap();
+    let assigned = held(1, &[with_login("a", PASSWORD)], 0);
+    write(&store, &AssignmentState::default(), &assigned).await;
+    drop(store);
+    assert!(!has_password(dir.path()));
+    let (_, state) = open(dir.path()).await.unwrap();
+    assert_eq!(state.held, held(1, &[with_login("a", HIDDEN)], 0));
+}
+
+#[tokio::test]
+async fn the_passwords_of_an_earlier_release_are_erased() {
+    for is_kept in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let assigned = write_as_earlier_release(dir.path(), is_kept).await;
+        for _ in 0..2 {
+            let (_, state) = open(dir.path()).await.unwrap();
+            assert_eq!(state.held, assigned);
+            assert!(!has_password(dir.path()));
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_rewrite_continues_unless_the_database_is_newer() {
+    let data = tempfile::tempdir().unwrap();
+    let dir = data.path().join("agent");
+    let assigned = write_as_earlier_release(data.path(), true).await;
+    let (files, state) = read(&SystemDisk, &dir).await.unwrap();
+    migrations::begin(&SystemDisk, &dir, &*files.tree, &state, files.sum.commits)
+        .await
+        .unwrap();
+    drop(files);
+    let saved = std::fs::read(dir.join("rewrite")).unwrap();
+    std::fs::write(dir.join("db"), "half of a new database").unwrap();
+    let (store, state) = open(data.path()).await.unwrap();
+    assert_eq!(state.held, assigned);
+
+    let later = held(8, &[with_login("a", HIDDEN)], 1);
+    write(&store, &assigned, &later).await;
+    drop(store);
+    std::fs::write(dir.join("rewrite"), saved).unwrap();
+    assert_eq!(open(data.path()).await.unwrap().1.held, later);
 }

@@ -315,7 +315,9 @@ impl<'a> Mounting<'a> {
     fn holds_slot(&self, mount: &Mount, source: Source) -> bool {
         let mut facts = MountFacts::default();
         mount_facts::record(&mut facts, mount, Some(source), self.declared);
-        self.task.directory_rule().holds(mount, Some(&facts))
+        // Without `keeps_data`, a manager below `Gate::DataRule` binds only a directory over a `VOLUME`.
+        let is_allowed = self.task.keeps_data || facts.over_volume.contains(&mount.target);
+        is_allowed && mount.is_data_directory(Some(&facts))
     }
 
     /// Returns `None` if the node cannot have volumes.

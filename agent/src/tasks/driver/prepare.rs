@@ -10,18 +10,21 @@ use swarm_network::{NetworkError, Sandbox};
 use swarm_proto::TaskId;
 use swarm_proto::defaults::FILE_MODE;
 use swarm_proto::names::file_path;
-use swarm_proto::v1::{GetTaskFileRequest, ObjectKind, Task};
+use swarm_proto::v1::{GetTaskFileRequest, ObjectKind, RegistryAuth, Task};
 use swarm_runtime::{ContainerFile, PullRules};
 use swarm_sys::retry::pause;
+use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use super::mount::{Mounted, Start};
-use super::{Deps, invalid, runtime_failure};
+use super::{Assignment, Deps, invalid, runtime_failure};
 use crate::assignments::state::networks_of;
 use crate::tasks::machine::StepFailure;
 use crate::tasks::spec::{container_config, sandbox_spec};
 use crate::tasks::warnings;
+use crate::timing::LOGIN_WAIT;
 
 /// Number of attempts at a step that fails with a transient error.
 const ATTEMPTS: u32 = 3;
@@ -29,8 +32,32 @@ const ATTEMPTS: u32 = 3;
 /// without holding `Deps::files_lock`.
 const SMALL_FILES_MAX: usize = 256 << 10;
 
-pub(super) async fn pull(deps: &Deps, task: &Task) -> Result<(), StepFailure> {
+/// Pulls the task's image. A task from the local store lacks its registry login until a manager
+/// assigns it again, so until then only an image that needs no login makes it start.
+pub(super) async fn pull(
+    deps: &Deps,
+    mut wanted: watch::Receiver<Assignment>,
+) -> Result<(), StepFailure> {
+    let has_login = |wanted: &Assignment| !wanted.task.logins().any(RegistryAuth::is_hidden);
+    // Without the login, an outdated image on the node may be used, so wait a moment for it.
+    let _ = timeout(LOGIN_WAIT, wanted.wait_for(has_login)).await;
+    let first = wanted.borrow().clone();
+    let pulled = pull_as_assigned(deps, &first.task).await;
+    if pulled.is_ok() || has_login(&first) {
+        return pulled;
+    }
+    tracing::info!("cannot pull the image without the registry login; waiting for a manager");
+    if wanted.wait_for(has_login).await.is_err() {
+        // The agent is stopping, and will drop this future.
+        return std::future::pending().await;
+    }
+    let task = Arc::clone(&wanted.borrow().task);
+    pull_as_assigned(deps, &task).await
+}
+
+async fn pull_as_assigned(deps: &Deps, task: &Task) -> Result<(), StepFailure> {
     let spec = container_spec(task).map_err(invalid)?;
+    let login = spec.pull_auth.as_ref().filter(|login| !login.is_hidden());
     let rules = PullRules {
         kept: task.image_kept,
         ..PullRules::from(spec)
@@ -38,11 +65,7 @@ pub(super) async fn pull(deps: &Deps, task: &Task) -> Result<(), StepFailure> {
     let never = CancellationToken::new();
     let mut attempt = 0;
     loop {
-        match deps
-            .runtime
-            .pull_with(&spec.image, spec.pull_auth.as_ref(), rules)
-            .await
-        {
+        match deps.runtime.pull_with(&spec.image, login, rules).await {
             Ok(_) => return Ok(()),
             Err(error) if error.is_fatal() || attempt + 1 == ATTEMPTS => {
                 return Err(runtime_failure("prepare-failed", &error));

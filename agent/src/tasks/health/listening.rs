@@ -1,7 +1,6 @@
 //! Guesses when a task without a health check begins to accept connections, even without a predecessor.
 //!
 //! The guess only delays the verdict on other services of its stack ([`swarm_proto::rollout::excuse`]).
-//! Below feature level 15, the managers also read it for a stand-in.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

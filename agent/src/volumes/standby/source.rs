@@ -189,7 +189,7 @@ async fn announce(peer: &mut BoxStream, round: &StandbyRound) -> Result<(), Tran
     written.map_err(TransferError::connection)
 }
 
-/// Returns the serial numbers in the reply. A target of release 0.5.0 sends none.
+/// Returns the serial numbers in the reply.
 async fn await_reply(peer: &mut BoxStream) -> Result<BTreeMap<String, u64>, TransferError> {
     let reply: StandbyReply = wire::read(peer).await.map_err(TransferError::connection)?;
     if reply.failure.is_empty() {

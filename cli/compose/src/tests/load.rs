@@ -403,6 +403,38 @@ fn standard_input_is_a_file_of_this_directory() {
 }
 
 #[test]
+fn an_unset_variable_lifts_no_restriction() {
+    let load = |keys: &str| loaded(&format!("services:\n  a: {{image: a, {keys}}}"), &[], &[]);
+    for keys in [
+        "user: '${NONE}'",
+        "user: '1000:${NONE}'",
+        "network_mode: '${NONE}'",
+        "cap_drop: ['${NONE}']",
+        "ports: ['${NONE}:8080:80']",
+        "ports: [{host_ip: '${NONE}', target: 80}]",
+        "volumes: ['/a:/a:${NONE},z']",
+        "volumes: ['${NONE}:/a']",
+        "volumes: ['${NONE}/:/a']",
+        "volumes: [{type: volume, source: '${NONE}', target: /a}]",
+    ] {
+        let problems = load(keys).unwrap_err().join("\n");
+        assert!(problems.contains("would lift"), "{keys}: {problems}");
+    }
+    for keys in [
+        "user: '${NONE:-}'",
+        "user: '1000', hostname: 'a${NONE}'",
+        "ports: ['${NONE}:80']",
+        "ports: ['${NONE:-0.0.0.0}:8080:80']",
+    ] {
+        assert!(load(keys).is_ok(), "{keys}");
+    }
+    let named = "services: {a: {image: a, volumes: ['db:/d']}}\nvolumes: {db: {name: 'db${NONE}'}}";
+    assert!(loaded(named, &[], &[]).unwrap_err()[0].contains("other data"));
+    let inactive = "services: {a: {image: a}, b: {image: b, profiles: [dev], user: '${NONE}'}}";
+    assert!(loaded(inactive, &[], &[]).is_ok());
+}
+
+#[test]
 fn an_unset_variable_is_reported_once() {
     let text = "services:\n  a: {image: 'a:x$NONE'}\n  b: {image: 'b:x$NONE'}";
     assert_eq!(

@@ -47,16 +47,19 @@ fn yaml_that_only_go_yaml_accepts_is_read() {
 }
 
 #[test]
-fn later_documents_are_merged_unless_one_is_invalid() {
-    let first = file("user: &user first");
-    for (second, hostname) in [
-        ("services: {web: {hostname: *user}}", "first"),
-        ("- not a map", ""),
-        ("a: [", ""),
-    ] {
-        let stack = loaded(&format!("{first}\n---\n{second}"), &[], &[]).unwrap();
-        assert_eq!(container(&stack).hostname, hostname);
-        assert_warnings(&stack, &["compose.yaml:6: "]);
+fn later_documents_are_merged_and_must_be_valid() {
+    let with = |second| {
+        loaded(
+            &format!("{}\n---\n{second}", file("user: &user first")),
+            &[],
+            &[],
+        )
+    };
+    let stack = with("services: {web: {hostname: *user}}").unwrap();
+    assert_eq!(container(&stack).hostname, "first");
+    assert_warnings(&stack, &["compose.yaml:6: "]);
+    for invalid in ["- not a map", "a: ["] {
+        assert!(with(invalid).unwrap_err()[0].starts_with("compose.yaml:6: "));
     }
 }
 
@@ -110,10 +113,79 @@ fn variables_from_the_default_env_file_get_no_warning() {
 }
 
 #[test]
-fn an_invalid_env_file_is_an_error_only_if_it_was_asked_for() {
-    let (text, others) = (file(""), [(".env", "A=1\nsource other.sh\n")]);
-    assert_warnings(&loaded(&text, &others, &[]).unwrap(), &[".env:2: "]);
-    assert!(loaded(&text, &others, &["--env-file", ".env"]).is_err());
+fn an_invalid_file_of_variables_is_an_error_wherever_it_is_used() {
+    for line in [
+        "rotated in January",
+        "<<<<<<< HEAD",
+        "B=${NONE:?}",
+        "B=\"hunter2",
+        "B=${hunter2",
+    ] {
+        let pairs = format!("A='1'\n{line}\n");
+        let included = ("sub/compose.yaml", "services: {db: {image: db}}");
+        for (name, text, args) in [
+            (".env", file(""), &[][..]),
+            ("a", file(""), &["--env-file", "a"]),
+            ("a", file("env_file: a"), &[]),
+            ("a", file("env_file: [{path: a, required: false}]"), &[]),
+            ("a", file("label_file: a"), &[]),
+            ("a", file("pre_start: [{env_file: a}]"), &[]),
+            ("sub/.env", "include: [sub/compose.yaml]".to_owned(), &[]),
+        ] {
+            let others = [(name, &*pairs), included];
+            let problems = loaded(&text, &others, args).unwrap_err();
+            assert!(problems[0].contains(&format!("{name}:2: ")), "{problems:?}");
+            assert!(!problems.concat().contains("hunter2"), "{problems:?}");
+            assert_eq!(read(&text, &others, args, merged).unwrap_err(), problems);
+        }
+    }
+}
+
+#[test]
+fn a_stack_knows_the_files_that_were_merged() {
+    let text = "include: [sub/compose.yaml]\nservices: {web: {extends: {file: base, service: a}}}";
+    let others = [
+        ("base", "services: {a: {image: a}}"),
+        ("over", "services: {web: {user: a}}"),
+        ("sub/compose.yaml", "services: {db: {image: db}}"),
+        ("sub/.env", "A=1"),
+    ];
+    assert_eq!(
+        loaded(text, &others, &["-c", "over"])
+            .unwrap()
+            .origin
+            .to_string(),
+        "compose.yaml, base, over, sub/compose.yaml, with variables from .env, sub/.env"
+    );
+}
+
+#[test]
+fn the_objects_of_other_profiles_are_listed_as_disabled() {
+    let text = "services:
+  web: {image: a, networks: [shared], secrets: [both]}
+  plain: {image: a, profiles: [jobs]}
+  worker: {image: a, profiles: [jobs], networks: [shared, own], secrets: [both, key], configs: [page]}
+networks: {shared: {}, own: {name: queue}}
+secrets: {both: {environment: HOME}, key: {file: missing}}
+configs: {page: {content: a}}";
+    let disabled = loaded(text, &[], &[]).unwrap().disabled;
+    let mut names = Vec::from_iter(
+        disabled
+            .iter()
+            .map(|it| format!("{} {}", it.kind().word(), it.name)),
+    );
+    names.sort();
+    let expected = [
+        "config shop_page",
+        "network queue",
+        "network shop_default",
+        "secret shop_key",
+        "service shop_plain",
+        "service shop_worker",
+    ];
+    assert_eq!(names, expected);
+    let all = loaded(text, &[("missing", "a")], &["--profile", "jobs"]).unwrap();
+    assert_eq!(all.disabled, []);
 }
 
 #[test]
@@ -214,8 +286,8 @@ fn the_merged_output_has_numbers_where_docker_requires_them() {
 
 #[test]
 fn invisible_characters_are_named() {
-    let stack = loaded(&file("env_file: a"), &[("a", "A=1\rB=2\r")], &[]).unwrap();
-    assert_warnings(&stack, &["a:1: the whole file is one line"]);
+    let problems = loaded(&file("env_file: a"), &[("a", "A=1\rB=2\r")], &[]).unwrap_err();
+    assert!(problems[0].contains("a:1: the whole file is one line"));
     let text = "services:\n  web:\n    image:\u{a0}nginx\n    user: a\n";
     let problems = loaded(text, &[], &[]).unwrap_err();
     assert!(
@@ -253,7 +325,7 @@ fn the_values_of_variables_count_towards_the_size_of_the_stack() {
 #[test]
 fn config_gives_the_same_stack_for_unusual_names_in_files() {
     for (key, name) in [
-        ("label_file", "a\u{16}".to_owned()),
+        ("label_file", "a".repeat(300)),
         ("env_file", "A".repeat(2000)),
     ] {
         let (text, pairs) = (file(&format!("{key}: pairs")), format!("{name}=1"));

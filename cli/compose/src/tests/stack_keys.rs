@@ -38,7 +38,6 @@ fn assert_warns(stack: &Stack, parts: &[&str]) {
 fn what_docker_ignores_is_left_out_with_a_warning() {
     let plain = stack("", "").services;
     for keys in [
-        "cgroup_parent: a",
         "cgroupns_mode: other",
         "command: ''",
         "command: []",
@@ -47,7 +46,6 @@ fn what_docker_ignores_is_left_out_with_a_warning() {
         "depends_on: [web]",
         "deploy: {resources: {reservations: {generic_resources: [{discrete_resource_spec: {kind: gpu, value: 0}}]}}}",
         "devices: ['/dev/a:x']",
-        "dns: [db]",
         "dns_search: ['']",
         "domainname: 'a b'",
         "entrypoint: []",
@@ -57,19 +55,10 @@ fn what_docker_ignores_is_left_out_with_a_warning() {
         "extra_hosts: [a]",
         "extra_hosts: {a: ''}",
         "ipc: shareable",
-        "isolation: process",
         "labels: [\"a\\tb=c\"]",
         "links: [db]",
         "mac_address: '02:42:ac:11:65:43'",
-        "network_mode: 'service:db'",
-        "network_mode: bridge",
-        "network_mode: none",
         "pid: 'service:db'",
-        "security_opt: ['seccomp:./profile.json']",
-        "security_opt: [other]",
-        "shm_size: much",
-        "tmpfs: relative",
-        "userns_mode: keep-id",
     ] {
         let stack = stack(keys, "");
         let (key, _) = keys.split_once(':').unwrap();
@@ -128,9 +117,9 @@ secrets: {a: {external: true}, b: {external: true}}";
 }
 
 #[test]
-fn references_take_decimal_modes_and_any_other_key() {
+fn references_take_decimal_modes() {
     let stack = stack(
-        "secrets: [{source: a, mode: 256, uid: ''}, {source: a, target: ./b, mode: 440, note: x}]",
+        "secrets: [{source: a, mode: 256, uid: ''}, {source: a, target: ./b, mode: 288}]",
         "secrets: {a: {external: {name: key}, labels: [a=b]}}",
     );
     let files = container(&stack).secrets.iter();
@@ -141,13 +130,10 @@ fn references_take_decimal_modes_and_any_other_key() {
         files,
         [
             ("key", "a", Some(0o400)),
-            ("key", "/run/secrets/b", Some(440))
+            ("key", "/run/secrets/b", Some(0o440))
         ]
     );
-    assert_warns(
-        &stack,
-        &["write 0440", "note: is ignored", "labels: is ignored"],
-    );
+    assert_warns(&stack, &["labels: is ignored"]);
 }
 
 #[test]
@@ -260,9 +246,9 @@ fn a_static_address_needs_one_task_per_slot() {
 }
 
 #[test]
-fn mounts_keep_their_paths_and_skip_unknown_options() {
+fn mounts_keep_their_paths_and_the_last_of_conflicting_options() {
     let stack = stack(
-        "volumes: ['/srv/a/:/a:ro,rw,U', '/b:/x/../b'], tmpfs: [/a, '/t:size=big,mode=700'], \
+        "volumes: ['/srv/a/:/a:ro,rw,U', '/b:/x/../b'], tmpfs: [/t, '/t:mode=700'], \
          use_api_socket: true",
         "",
     );
@@ -279,10 +265,7 @@ fn mounts_keep_their_paths_and_skip_unknown_options() {
         ]
     );
     assert_eq!((mounts[0].read_only, mounts[2].tmpfs_mode), (false, 0o700));
-    assert_warns(
-        &stack,
-        &["\"U\"", "duplicate mount point: /a", "\"size=big\""],
-    );
+    assert_warns(&stack, &["\"U\""]);
 }
 
 #[test]

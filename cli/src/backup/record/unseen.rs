@@ -13,7 +13,7 @@ use swarm_proto::v1::{BackupRecord, Cluster, ClusterVolume, Node, Service};
 use super::{TIMEOUT, location};
 use crate::daemon::Daemon;
 use crate::engine::Target;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output::human;
 use crate::volume::inventory;
 
@@ -45,17 +45,19 @@ pub struct Unseen<'a> {
 impl Records {
     /// Asks the managers. Do so before the listing, which then has each backup or a later one.
     pub async fn fetch(target: &Target) -> Result<Self> {
-        let fetch = async {
-            let daemon = Daemon::connect(target).await?;
-            Ok(Self {
-                cluster: daemon.cluster().await?,
-                volumes: inventory::volumes(&daemon, Default::default()).await?,
-                services: daemon.services(Default::default()).await?,
-                nodes: inventory::nodes(&daemon).await?,
-            })
-        };
+        let fetch = async { Self::of(&Daemon::connect(target).await?).await };
         let fetched = tokio::time::timeout(TIMEOUT, fetch).await;
         fetched.map_err(|_| "the managers do not respond")?
+    }
+
+    /// Like [`Self::fetch`], over an open connection and without a timeout.
+    pub async fn of(daemon: &Daemon) -> Result<Self> {
+        Ok(Self {
+            cluster: daemon.cluster().await?,
+            volumes: inventory::volumes(daemon, Default::default()).await?,
+            services: daemon.services(Default::default()).await?,
+            nodes: inventory::nodes(daemon).await?,
+        })
     }
 
     /// Whether `destination` is this host's directory of the schedule.
@@ -109,6 +111,22 @@ impl Records {
         });
         used.map(|(volume, _)| volume.id.as_str()).collect()
     }
+}
+
+/// Adds the last backups of volumes that the cluster has recorded to the `failure` about a destination
+/// that has none of them.
+pub async fn with_recorded(
+    failure: Failure,
+    destination: &Destination,
+    daemon: &Daemon,
+) -> Failure {
+    // A worker has no records.
+    let records = Records::of(daemon).await.unwrap_or_default();
+    let unseen = records.unseen(destination, &Inventory::default());
+    let of_volumes = unseen.iter().filter(|it| it.volume.is_some());
+    let mut lines = failure.lines();
+    lines.extend(of_volumes.map(|it| it.describe(human::now())));
+    Failure::Lines(lines)
 }
 
 /// Returns the path that the backup has in any location. There is none if the user has named its file, or

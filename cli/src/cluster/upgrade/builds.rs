@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
+use swarm_proto::level::MARKER;
 use swarm_proto::v1::Node;
 
 use crate::output;
@@ -60,9 +61,19 @@ fn architecture(node: &Node) -> &str {
 pub struct Build {
     pub swarmd: Binary,
     pub shim: Option<Binary>,
+    /// The feature level that `swarmd` declares; `None` for an earlier release or a wrapper script.
+    pub level: Option<u32>,
 }
 
 impl Build {
+    fn new(swarmd: Binary, shim: Option<Binary>) -> Self {
+        Self {
+            level: declared_level(&swarmd.contents),
+            swarmd,
+            shim,
+        }
+    }
+
     fn read(swarmd: &Path) -> Result<Self, String> {
         if swarmd.is_dir() {
             return Err(format!(
@@ -76,10 +87,10 @@ impl Build {
                 .map_err(|error| format!("cannot read {}: {error}", path.display()))
         };
         let shim = swarmd.with_file_name(SHIM);
-        Ok(Self {
-            swarmd: read(swarmd)?,
-            shim: shim.exists().then(|| read(&shim)).transpose()?,
-        })
+        Ok(Self::new(
+            read(swarmd)?,
+            shim.exists().then(|| read(&shim)).transpose()?,
+        ))
     }
 
     async fn fetch(release: &Release, architecture: &str) -> Result<Self, String> {
@@ -88,11 +99,20 @@ impl Build {
             archive::program(contents.as_slice(), name)
                 .map_err(|error| format!("cannot unpack the archive for {architecture}: {error}"))
         };
-        Ok(Self {
-            swarmd: Binary::new(unpack("swarmd")?.ok_or("the archive has no swarmd")?),
-            shim: unpack(SHIM)?.map(Binary::new),
-        })
+        Ok(Self::new(
+            Binary::new(unpack("swarmd")?.ok_or("the archive has no swarmd")?),
+            unpack(SHIM)?.map(Binary::new),
+        ))
     }
+}
+
+/// Finds the level after a [`MARKER`]. A program may also contain that text without a level.
+fn declared_level(program: &[u8]) -> Option<u32> {
+    memchr::memmem::find_iter(program, MARKER).find_map(|start| {
+        let rest = &program[start + MARKER.len()..];
+        let digits = &rest[..memchr::memchr(b'\n', rest)?];
+        std::str::from_utf8(digits).ok()?.parse().ok()
+    })
 }
 
 /// A program to upload.
@@ -122,6 +142,14 @@ mod tests {
         description.hostname = "h1".to_owned();
         description.platform.get_or_insert_default().architecture = architecture.to_owned();
         node
+    }
+
+    #[test]
+    fn a_level_is_a_number_between_the_marker_and_a_line_feed() {
+        let level = |text: String| declared_level(text.as_bytes());
+        assert_eq!(level(format!("\0{MARKER}text\0{MARKER}17\n18")), Some(17));
+        assert_eq!(level(format!("{MARKER}17")), None);
+        assert_eq!(level("#!/bin/sh\nexec swarmd\n".to_owned()), None);
     }
 
     #[tokio::test]

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use swarm_docker_api::import::{Image, copy_tag};
 use swarm_proto::image::ImageRef;
-use swarm_proto::level::BACKUPS;
 use swarm_proto::v1::{ContainerSpec, PullPolicy};
 
 use crate::image::pull::tagged;
@@ -36,13 +35,7 @@ fn add_image(
     let pullable = snapshot.pullable.get(&name);
     container.image.clone_from(&name);
     container.pull_auth = pullable.cloned().flatten();
-    let mut nodes = snapshot
-        .here
-        .nodes
-        .iter()
-        .flat_map(|node| &node.description);
-    let can_share = nodes.all(|node| node.feature_level >= BACKUPS);
-    let ran = versions::local_id(&snapshot.hosts, source).filter(|_| can_share);
+    let ran = versions::local_id(&snapshot.hosts, source);
     let holders = snapshot.hosts.iter().filter_map(|host| {
         let is_meant = |it: &&Image| ran.map_or_else(|| is_called(it, &name), |id| it.id == id);
         Some((host, host.images.iter().find(is_meant)?))
@@ -92,7 +85,7 @@ fn add_image(
             && it.labels.get(DOCKER_ID) != Some(&first.id)
     });
     let is_own = !has_registry && pullable.is_none() && !is_pushed;
-    let share_as = (can_share && ids.len() == 1).then(|| shared_name(&name, first, is_own, batch));
+    let share_as = (ids.len() == 1).then(|| shared_name(&name, first, is_own, batch));
     if let Some(shared) = &share_as {
         container.image.clone_from(shared);
     } else {

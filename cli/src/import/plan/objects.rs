@@ -7,6 +7,7 @@ use serde_json::Value;
 use swarm_docker_api::common::{ConvertError, is_unset, read};
 use swarm_docker_api::swarm::network::CreateNetwork;
 use swarm_proto::v1::{ContainerSpec, FileReference, FileSpec, IpamPool, NetworkSpec};
+use swarm_proto::validate::network_option;
 
 use crate::import::batch::{Batch, NodeLabels};
 use crate::import::model::{BUILT_IN, File};
@@ -145,6 +146,10 @@ fn add_network(snapshot: &Snapshot, network: &Value, batch: &mut Batch) -> Resul
 fn network_spec(network: &Value) -> Result<NetworkSpec, ConvertError> {
     let mut request: CreateNetwork = read(network.clone())?;
     request.options.remove(VNI_OPTION);
+    for (name, value) in &request.options {
+        network_option::of_cluster_network(name, value)
+            .map_err(|error| ConvertError::Invalid(error.to_string()))?;
+    }
     // Docker Swarm has no networks without IPv4, whatever this field says.
     request.enable_ipv4 = None;
     request.into_spec("swarm")

@@ -95,6 +95,23 @@ fn plan(swarm: &Snapshot) -> Batch {
     plan_with(swarm, &Import::default())
 }
 
+#[test]
+fn a_confirmation_covers_only_the_services_and_volumes_that_it_showed() {
+    let planned = |node: &str, image: &str| {
+        let mut swarm = swarm([&["data"], &["data"], &[]]);
+        add(&mut swarm, "shop_db", "data", &[(1, node)], |service| {
+            service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image);
+        });
+        plan(&swarm)
+    };
+    let shown = planned("d1", "app:1");
+    assert!(planned("d1", "app:1").is_covered_by(&shown));
+    assert!(!planned("d1", "app:2").is_covered_by(&shown));
+    assert!(!planned("d2", "app:1").is_covered_by(&shown));
+    // Another command has imported the services meanwhile.
+    assert!(!Batch::default().is_covered_by(&shown));
+}
+
 fn copies(batch: &Batch) -> Vec<String> {
     let volumes = batch.volumes.iter();
     volumes
@@ -643,20 +660,6 @@ fn a_service_that_was_removed_here_does_not_come_back_unasked() {
         ..v1::Service::default()
     });
     assert_eq!(comes(&swarm), [false, false, true]);
-}
-
-#[test]
-fn volumes_come_only_if_every_manager_can_place_their_slots() {
-    let mut swarm = swarm([&["data"]; 3]);
-    add(&mut swarm, "shop_db", "data", &[(1, "d2")], |_| {});
-    let mut manager = our_node(4);
-    manager.set_role(v1::NodeRole::Manager);
-    manager.description.get_or_insert_default().feature_level = 10;
-    swarm.here.nodes.push(manager);
-    assert_refused(&plan(&swarm), "manager h4 is too old");
-    let description = swarm.here.nodes[0].description.get_or_insert_default();
-    description.feature_level = swarm_proto::level::LEVEL;
-    assert!(plan(&swarm).problems.is_empty());
 }
 
 #[test]

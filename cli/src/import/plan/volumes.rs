@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_proto::level::PULL_POLICY;
 use swarm_proto::template::Input;
-use swarm_proto::v1::{Mount, NodeRole, VolumeScope};
+use swarm_proto::v1::{Mount, VolumeScope};
 
 use crate::import::batch::{Batch, Volume};
 use crate::import::hosts::Host;
@@ -13,9 +12,6 @@ use crate::import::options::Import;
 use crate::import::selection::Group;
 use crate::import::snapshot::Snapshot;
 use crate::import::source::{Phase, Source};
-
-/// The first feature level at which managers read the label with the slots' nodes.
-const SLOT_NODES_LEVEL: u32 = PULL_POLICY;
 
 pub fn add(snapshot: &Snapshot, group: &Group, flags: &Import, batch: &mut Batch) {
     let mut services = std::mem::take(&mut batch.services);
@@ -29,9 +25,6 @@ pub fn add(snapshot: &Snapshot, group: &Group, flags: &Import, batch: &mut Batch
     };
     for service in &mut services {
         service.volume_nodes = planner.add_service(&service.source);
-        if !service.volume_nodes.is_empty() {
-            planner.check_managers();
-        }
     }
     for source in group.sources(snapshot) {
         let is_started = services.iter().any(|it| it.source.name() == source.name());
@@ -133,20 +126,6 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Refuses while a manager is too old to send a slot to its node, since any may become the leader.
-    fn check_managers(&mut self) {
-        let nodes = self.snapshot.here.nodes.iter();
-        let managers = nodes.filter(|node| node.role() == NodeRole::Manager);
-        for manager in managers.flat_map(|node| &node.description) {
-            if manager.feature_level < SLOT_NODES_LEVEL {
-                self.batch.refuse(format!(
-                    "manager {} is too old to start tasks where their imported volumes are: upgrade its swarmd",
-                    manager.hostname
-                ));
-            }
-        }
-    }
-
     /// Refuses a service with volumes while a host that may hold or write them cannot be read.
     fn check_hosts(&mut self, source: &Source) {
         for host in &self.snapshot.hosts {
@@ -242,8 +221,14 @@ impl<'a> Planner<'a> {
     }
 
     fn add_copy(&mut self, host: &Host, name: &str, slot: Option<String>) {
-        if host.volume(name).is_none() {
+        let Some(source) = host.volume(name) else {
             return;
+        };
+        // Docker cannot remove the quota from a volume, so a refusal would leave no way to import it.
+        if source.is_plain() && source.options.contains_key("size") {
+            self.batch.warn(format!(
+                "volume {name} has no size limit here: remove its option `size` from the Compose file too"
+            ));
         }
         let may_keep = self.flags.keep_volume.iter().any(|kept| kept == name);
         let volumes = &mut self.batch.volumes;

@@ -183,7 +183,11 @@ impl Machine {
                 advertise_addr,
                 ..JoinClusterRequest::default()
             };
-            Ok(daemon.local().join(request).await.map(drop)?)
+            let joined = daemon.local().join(request).await?.into_inner();
+            if !joined.warning.is_empty() {
+                output::warn(&format!("WARNING: {}", self.about(&joined.warning)));
+            }
+            Ok(())
         };
         let is_ambiguous = |failure: &Failure| failure.cause() == Cause::AmbiguousAddress;
         let mut entered = attempt(advertise.to_owned()).await;

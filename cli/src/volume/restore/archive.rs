@@ -13,9 +13,10 @@ use swarm_proto::v1::{
 use swarm_restore::Wording;
 
 use super::catalog::{self, Backup};
-use super::operation::Restorer;
+use super::operation::{NOT_STARTED, Restorer};
 use super::order::Order;
 use super::reruns::{self, Restored};
+use super::shown::Shown;
 use super::upload::Upload;
 use super::{images, reports};
 use crate::backup::record::record;
@@ -37,6 +38,7 @@ pub struct Plan<'a> {
     pub steps: Vec<RestoreStep>,
     backups: Vec<Backup>,
     restorer: Restorer<'a>,
+    request: PlanRestoreRequest,
 }
 
 /// The result of a restore.
@@ -69,6 +71,17 @@ impl Plan<'_> {
             .flat_map(|it| &it.data)
     }
 
+    /// Fails if the managers would no longer plan what was `shown`.
+    pub async fn check_unchanged(&self, shown: &Shown) -> Result {
+        let Err(outdated) = shown.check(&self.restorer, self.request.clone()).await else {
+            return Ok(());
+        };
+        // The managers' objections to the earlier plan say what has changed.
+        let mut failures = self.refusals().await.unwrap_or_default();
+        failures.push(outdated);
+        output::list::finish(&failures)
+    }
+
     /// Records that the user has seen the choices, and has decided for the older data.
     pub fn accept_choices(&mut self) {
         for step in self
@@ -85,8 +98,7 @@ impl Plan<'_> {
     pub async fn refusals(&self) -> Result<Vec<Failure>> {
         let all = Vec::from_iter(self.changes().cloned());
         let mut failures = Vec::new();
-        for (wanted, started) in all.iter().zip(self.restorer.start_all(&all, true).await?) {
-            let started = self.restorer.start(wanted, started, &all).await?;
+        for started in self.restorer.start_all(&all, true).await? {
             failures.extend(started.restore.is_none().then(|| started.refusal.into()));
         }
         Ok(failures)
@@ -153,9 +165,10 @@ impl Archive {
         };
         let restorer = Restorer::connect(daemon).await?;
         Ok(Plan {
-            steps: restorer.plan(request).await?,
+            steps: restorer.plan(request.clone()).await?,
             backups,
             restorer,
+            request,
         })
     }
 
@@ -183,9 +196,7 @@ impl Archive {
         for step in &plan.steps {
             let wanted = step.data.clone().unwrap_or_default();
             match (step.kind(), plan.backup(&wanted)) {
-                (RestoreStepKind::Change, _) => {
-                    changes.push((step, wanted, started.next().flatten()))
-                }
+                (RestoreStepKind::Change, _) => changes.push((step, wanted, started.next())),
                 (RestoreStepKind::Note, _) => output::line(&step.message)?,
                 (RestoreStepKind::NoHost, Some(backup)) if is_rehearsal => {
                     outcome.leave_unplaced(&wanted, backup);
@@ -202,22 +213,19 @@ impl Archive {
             if first_late == Some(index) && is_manager {
                 order.wait_for_majorities(daemon).await;
             }
-            let restored = match (
-                restorer.start(&wanted, started, &all).await,
-                plan.backup(&wanted),
-            ) {
-                (Ok(it), Some(backup)) if it.lacks_node && is_rehearsal => {
+            let restored = match (started, plan.backup(&wanted)) {
+                (Some(it), Some(backup)) if it.lacks_node && is_rehearsal => {
                     outcome.leave_unplaced(&wanted, backup);
                     continue;
                 }
-                (Ok(it), _) => match it.restore {
+                (Some(it), _) => match it.restore {
                     Some(restore) => {
                         let completed = self.complete(plan, step, &wanted, &restore).await;
                         completed.map(|id| (restore, id))
                     }
                     None => Err(it.refusal.into()),
                 },
-                (Err(failure), _) => Err(failure),
+                (None, _) => Err(NOT_STARTED.into()),
             };
             match restored {
                 Ok(restored) => {

@@ -9,11 +9,11 @@ use swarm_backup::inventory::Stored;
 use swarm_backup::layout::ImageFile;
 use swarm_backup::manifest::decompressed;
 use swarm_proto::v1::{ClusterImage, ListImagesRequest, Node};
-use tonic::Code;
 
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::keys::Keys;
+use crate::level::ClusterLevel;
 use crate::volume::inventory;
 use crate::{image, output};
 
@@ -24,13 +24,13 @@ pub(super) async fn restore(
     files: &[Stored<ImageFile>],
     keys: &Arc<Keys>,
 ) -> Result<Vec<Failure>> {
-    if !daemon.info().await?.control_available {
+    let info = daemon.info().await?;
+    if !info.control_available {
         return Ok(Vec::new());
     }
-    let mut lost = match daemon.images().list_images(ListImagesRequest {}).await {
-        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-        listed => listed?.into_inner().images,
-    };
+    ClusterLevel::checked(&info)?;
+    let listed = daemon.images().list_images(ListImagesRequest {}).await?;
+    let mut lost = listed.into_inner().images;
     let nodes = inventory::nodes(daemon).await?;
     lost.retain(|it| {
         !it.holders()

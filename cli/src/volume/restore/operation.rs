@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use swarm_proto::level;
+use swarm_proto::level::Gate;
 use swarm_proto::v1::{
-    FailRestoreRequest, PlanRestoreRequest, RestorePhase, RestoreStart, RestoreStep,
+    FailRestoreRequest, PlanRestoreRequest, RestorePhase, RestoreScope, RestoreStart, RestoreStep,
     RestoredVolume, StartRestoresRequest, VolumeRestore, WantedData, WatchRestoreRequest,
 };
 use swarm_restore::slot_names;
@@ -14,6 +14,7 @@ use super::unmanaged;
 use super::upload::Upload;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
+use crate::level::ClusterLevel;
 use crate::volume::locations::Locations;
 use crate::volume::moves;
 use crate::{output, retry};
@@ -25,16 +26,25 @@ const CATALOGUE_CHUNK: usize = 200;
 /// Number of volumes in one request. Promotions that belong together are started together within it.
 const START_CHUNK: usize = 200;
 
+/// The error if the managers' response lacks a volume of the request.
+pub(super) const NOT_STARTED: &str = "the managers have not started the restore";
+
 /// Runs restores through the connected node.
 pub struct Restorer<'a> {
     daemon: &'a Daemon,
     known: Locations,
+    level: ClusterLevel,
 }
 
 impl<'a> Restorer<'a> {
     pub async fn connect(daemon: &'a Daemon) -> Result<Self> {
         let known = Locations::of_nodes(daemon).await?;
-        Ok(Self { daemon, known })
+        let level = ClusterLevel::checked(&known.own)?;
+        Ok(Self {
+            daemon,
+            known,
+            level,
+        })
     }
 
     pub(super) fn daemon(&self) -> &'a Daemon {
@@ -45,15 +55,33 @@ impl<'a> Restorer<'a> {
         &self.known.own.node_id
     }
 
-    /// Whether the managers store restores. Otherwise [`unmanaged`] stands in for them.
+    /// Whether the connected node is a manager. Otherwise [`unmanaged`] stands in for one.
     fn is_managed(&self) -> bool {
-        self.known.own.control_available && self.known.managers_have(level::COPIES)
+        self.known.own.control_available
     }
 
     /// Decides which data the slots in the request's scope get.
-    pub async fn plan(&self, mut request: PlanRestoreRequest) -> Result<Vec<RestoreStep>> {
+    pub async fn plan(&self, request: PlanRestoreRequest) -> Result<Vec<RestoreStep>> {
+        let names_the_data =
+            request.replace || matches!(request.scope(), RestoreScope::Backup | RestoreScope::Copy);
+        let steps = self.request_plan(request).await?;
+        // Such a manager plans the older data without a question.
+        if self.level.lacks(Gate::ConfirmedPlans)
+            && !names_the_data
+            && let Some(step) = steps.iter().find(|it| !it.newer_backup.is_empty())
+        {
+            return Err(format!(
+                "a newer backup was written to {}: give its location, finish the upgrade, or name the older data with `swarm volume restore` or `swarm volume adopt`",
+                step.newer_backup
+            )
+            .into());
+        }
+        Ok(steps)
+    }
+
+    async fn request_plan(&self, mut request: PlanRestoreRequest) -> Result<Vec<RestoreStep>> {
         if !self.is_managed() {
-            return unmanaged::plan(self.daemon, &request).await;
+            return Ok(unmanaged::plan(&request));
         }
         let backups = std::mem::take(&mut request.backups);
         let catalogue = backups
@@ -76,15 +104,15 @@ impl<'a> Restorer<'a> {
         .await
     }
 
-    /// Chooses the nodes and starts the restores, in this order. The result for a volume is `None` if it
-    /// can only be started by [`Self::start`], once those before it have ended.
+    /// Chooses the nodes and starts the restores, in this order.
     pub(super) async fn start_all(
         &self,
         volumes: &[WantedData],
         dry_run: bool,
-    ) -> Result<Vec<Option<RestoreStart>>> {
+    ) -> Result<Vec<RestoreStart>> {
         if !self.is_managed() {
-            return Ok(vec![None; volumes.len()]);
+            let start = |wanted| unmanaged::start(&self.known.own, wanted);
+            return Ok(volumes.iter().map(start).collect());
         }
         let mut results = Vec::new();
         for some in volumes.chunks(START_CHUNK) {
@@ -102,27 +130,14 @@ impl<'a> Restorer<'a> {
             };
             results.extend(retry::across_failover(call).await?.into_inner().results);
         }
-        Ok(results.into_iter().map(Some).collect())
-    }
-
-    /// Starts the restore of one volume, unless `started` has. `all` includes it.
-    pub(super) async fn start(
-        &self,
-        wanted: &WantedData,
-        started: Option<RestoreStart>,
-        all: &[WantedData],
-    ) -> Result<RestoreStart> {
-        match started {
-            Some(started) => Ok(started),
-            None => unmanaged::start(self.daemon, wanted, all).await,
-        }
+        Ok(results)
     }
 
     /// Restores one volume, and returns its ID. A backup needs `upload`.
     pub async fn run(&self, wanted: WantedData, upload: Option<Upload>) -> Result<String> {
         let all = [wanted];
-        let started = self.start_all(&all, false).await?.pop().flatten();
-        let started = self.start(&all[0], started, &all).await?;
+        let started = self.start_all(&all, false).await?.pop();
+        let started = started.ok_or(NOT_STARTED)?;
         let restore = started.restore.ok_or(started.refusal)?;
         let id = self.complete(&restore, &all[0].name, upload).await?;
         self.relocate(&restore, &id).await?;
@@ -139,25 +154,15 @@ impl<'a> Restorer<'a> {
     ) -> Result<String> {
         let wanted = restore.wanted().find(|it| it.name == name);
         let wanted = wanted.ok_or("the managers have started another restore")?;
-        let node = self.known.nodes.get(&restore.node_id);
-        let is_assigned =
-            self.is_managed() && node.is_none_or(|it| it.feature_level() >= level::COPIES);
-        let made = match upload {
-            Some(upload) => Some(self.send(restore, wanted, upload).await?),
-            None if is_assigned => None,
-            None => {
-                let promoted = unmanaged::promote(self.daemon, &self.known, restore, wanted).await;
-                Some(self.or_cancel(restore, promoted).await?)
-            }
+        let mut made = match upload {
+            Some(upload) => self.send(restore, wanted, upload).await?,
+            None => RestoredVolume::default(),
         };
         let (host, was_sent) = (&restore.hostname, wanted.source().is_backup());
-        let mut made = made.unwrap_or_default();
-        let handed_over = if !restore.id.is_empty() {
-            self.await_hand_over(restore, name, &mut made).await
-        } else if self.is_managed() {
+        let handed_over = if restore.id.is_empty() {
             Ok(())
         } else {
-            unmanaged::hand_over(self.daemon, wanted, &made).await
+            self.await_hand_over(restore, name, &mut made).await
         };
         handed_over.map_err(|failure| -> Failure {
             let why = failure.reason();

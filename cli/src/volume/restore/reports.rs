@@ -6,25 +6,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_docker_api::engine::volume::{Volume, VolumeList};
-use swarm_proto::level::{COPIES, RESTORES};
 use swarm_proto::restores::original_name;
 use swarm_proto::v1::{ClusterVolume, DataCopy, Node, ObjectKind, SupersededCopy};
 
 use crate::daemon::Daemon;
 use crate::engine::ApiRequest;
 use crate::failure::Result;
+use crate::level::ClusterLevel;
 use crate::volume::inventory;
 use crate::volume::locations::Locations;
 use crate::{output, retry};
 
-/// How long to wait. A node with an old release never reports, and a disputed copy gets no record.
+/// How long to wait. A node that is too old may never report, and a disputed copy gets no record.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until each volume with one of these names on a Ready node has a confirmed record.
 pub(super) async fn wait(daemon: &Daemon, names: &BTreeSet<&str>) -> Result {
-    if !daemon.info().await?.control_available {
+    let info = daemon.info().await?;
+    if !info.control_available {
         return Ok(());
     }
+    ClusterLevel::checked(&info)?;
     let Some(engines) = daemon.engine().whole_cluster() else {
         output::warn(
             "WARNING: over TLS, the volumes of a node that has just joined may be overlooked",
@@ -39,18 +41,16 @@ pub(super) async fn wait(daemon: &Daemon, names: &BTreeSet<&str>) -> Result {
         let active = listed.volumes.iter().filter(|it| !is_inactive(it));
         let unreported = unreported(active.map(|it| it.name.as_str()), &known, epoch);
         let mut unreported = Vec::from_iter(unreported.chain(unnumbered(&known)));
-        if known.managers_have(COPIES) {
-            let copies = inventory::unlisted_copies(daemon, Default::default()).await?;
-            let superseded = listed
-                .volumes
-                .iter()
-                .filter(|it| has_state(it, "superseded"));
-            unreported.extend(unreported_copies(
-                superseded.map(|it| it.name.as_str()),
-                &known,
-                &copies,
-            ));
-        }
+        let copies = inventory::unlisted_copies(daemon, Default::default()).await?;
+        let superseded = listed
+            .volumes
+            .iter()
+            .filter(|it| has_state(it, "superseded"));
+        unreported.extend(unreported_copies(
+            superseded.map(|it| it.name.as_str()),
+            &known,
+            &copies,
+        ));
         let unreported = unreported.into_iter().filter(|it| names.contains(it));
         let lines = unreported.map(|name| format!("a node has not reported its volume {name}"));
         Ok(Vec::from_iter(
@@ -62,10 +62,7 @@ pub(super) async fn wait(daemon: &Daemon, names: &BTreeSet<&str>) -> Result {
         ObjectKind::Node,
         ObjectKind::DataCopy,
     ];
-    // Older managers refuse to watch a kind that they do not know.
-    let has_copies = Locations::of_nodes(daemon).await?.managers_have(COPIES);
-    let kinds = if has_copies { &kinds[..] } else { &kinds[..2] };
-    let follow = retry::across_failover(async || daemon.follow(kinds, true, &pending).await);
+    let follow = retry::across_failover(async || daemon.follow(&kinds, true, &pending).await);
     if let Ok(followed) = tokio::time::timeout(TIMEOUT, follow).await {
         return followed;
     }
@@ -122,11 +119,9 @@ fn count<'a>(listed: impl Iterator<Item = &'a str>) -> BTreeMap<&'a str, usize> 
 
 /// Returns the names of the lost volumes with a superseded copy whose age its node has yet to report.
 fn unnumbered(known: &Locations) -> impl Iterator<Item = &str> {
-    let is_new = |node: &Node| node.feature_level() >= RESTORES;
-    let is_recorded = known.managers_have(RESTORES);
     let is_awaited = move |copy: &SupersededCopy| {
         let node = known.nodes.get(&copy.node_id);
-        is_recorded && copy.serial.is_none() && node.is_some_and(|it| it.is_ready() && is_new(it))
+        copy.serial.is_none() && node.is_some_and(|it| it.is_ready() && !it.is_too_old())
     };
     let lost = known
         .volumes

@@ -103,7 +103,7 @@ pub const CASES: &[(Kind, &str, &str)] = &[
     // Passphrases
     (File, "swarm backup create --passphrase-file in new-state$$", "1 to 1024 bytes"),
     (Line, r#"swarm backup create --passphrase-file "$S" new-state"#, "the given file"),
-    (Line, "swarm backup schedule --every 1h --passphrase-file in $PWD/backups; swarm backup schedule --off", "1 to 1024 bytes"),
+    (Line, "swarm backup schedule --every 1h --keep 1 --keep-daily 0 --keep-weekly 0 --passphrase-file in $PWD/backups; swarm backup schedule --off", "1 to 1024 bytes"),
     (Line, r#"SWARM_PASSPHRASE="$S" swarm backup verify state"#, "passphrase"),
     (Line, "swarm backup verify --passphrase-file in state", "passphrase"),
     (Line, "SWARM_SOCKET=$NEW swarm restore --passphrase-file in state", "passphrase"),

@@ -1,8 +1,10 @@
-//! The installed programs: how they are linked, and the helper commands of earlier releases.
+//! The installed programs: how they are linked, and how they tell their feature level.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
+
+use swarm_proto::level::{LEVEL, MARKER};
 
 const SWARMD: &str = env!("CARGO_BIN_EXE_swarmd");
 
@@ -15,11 +17,15 @@ fn swarmd_is_position_independent() {
     assert_eq!(u16::from_ne_bytes(kind), libc::ET_DYN);
 }
 
-/// A running swarmd of an earlier release starts its shims from the file that has replaced it.
 #[test]
-fn swarmd_runs_as_the_shim_of_an_earlier_release() {
-    let args = ["shim", "/nonexistent", "/nonexistent"];
-    let output = Command::new(SWARMD).args(args).output().unwrap();
-    let printed = String::from_utf8_lossy(&output.stdout);
-    assert!(printed.starts_with("error "), "{output:?}");
+fn swarmd_contains_its_feature_level_once() {
+    let marked = format!("{MARKER}{LEVEL}\n");
+    let bytes = std::fs::read(SWARMD).unwrap();
+    let places = bytes.windows(marked.len());
+    assert_eq!(places.filter(|it| *it == marked.as_bytes()).count(), 1);
+    let output = Command::new(SWARMD)
+        .arg("--feature-level")
+        .output()
+        .unwrap();
+    assert_eq!(output.stdout, format!("{LEVEL}\n").as_bytes());
 }

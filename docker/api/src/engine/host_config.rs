@@ -10,7 +10,7 @@ use swarm_proto::v1;
 
 use super::config::string_or_list;
 use super::port::PortBinding;
-use crate::common::{ConvertError, Mount, Ulimit};
+use crate::common::{ConvertError, Mount, Ulimit, reject_if_set};
 use crate::serialize::is_default;
 
 /// A container's host-dependent settings. It is also the body of an update request.
@@ -126,6 +126,22 @@ pub struct HostConfig {
     pub cpu_realtime_period: Value,
     #[serde(skip_serializing_if = "is_default")]
     pub cpu_realtime_runtime: Value,
+    #[serde(skip_serializing_if = "is_default")]
+    pub kernel_memory: Value,
+    #[serde(rename = "KernelMemoryTCP", skip_serializing_if = "is_default")]
+    pub kernel_memory_tcp: Value,
+    #[serde(skip_serializing_if = "is_default")]
+    pub cpu_count: Value,
+    #[serde(skip_serializing_if = "is_default")]
+    pub cpu_percent: Value,
+    #[serde(rename = "IOMaximumIOps", skip_serializing_if = "is_default")]
+    pub io_maximum_iops: Value,
+    #[serde(rename = "IOMaximumBandwidth", skip_serializing_if = "is_default")]
+    pub io_maximum_bandwidth: Value,
+    #[serde(skip_serializing_if = "is_default")]
+    pub disk_quota: Value,
+    #[serde(skip_serializing_if = "is_default")]
+    pub capabilities: Value,
 }
 
 /// The log driver and its options.
@@ -171,6 +187,33 @@ impl HostConfig {
     #[must_use]
     pub fn network_mode(&self) -> &str {
         self.network_mode.as_deref().unwrap_or_default()
+    }
+
+    /// Checks the limits of a create or update request.
+    ///
+    /// # Errors
+    /// Fails if one is set that this engine cannot apply.
+    pub fn check_limits(&self) -> Result<(), ConvertError> {
+        [
+            ("--storage-opt", &self.storage_opt),
+            ("--blkio-weight-device", &self.blkio_weight_device),
+            ("--device-read-bps", &self.blkio_device_read_bps),
+            ("--device-write-bps", &self.blkio_device_write_bps),
+            ("--device-read-iops", &self.blkio_device_read_iops),
+            ("--device-write-iops", &self.blkio_device_write_iops),
+            ("--cpu-rt-period", &self.cpu_realtime_period),
+            ("--cpu-rt-runtime", &self.cpu_realtime_runtime),
+            ("--kernel-memory (use --memory)", &self.kernel_memory),
+            ("KernelMemoryTCP (use --memory)", &self.kernel_memory_tcp),
+            ("--cpu-count (use --cpus)", &self.cpu_count),
+            ("--cpu-percent (use --cpus)", &self.cpu_percent),
+            ("--io-maxiops", &self.io_maximum_iops),
+            ("--io-maxbandwidth", &self.io_maximum_bandwidth),
+            ("DiskQuota", &self.disk_quota),
+            ("Capabilities (use CapAdd and CapDrop)", &self.capabilities),
+        ]
+        .into_iter()
+        .try_for_each(|(feature, value)| reject_if_set(feature, value))
     }
 
     /// Converts the resource limits that apply to both tasks and standalone containers.

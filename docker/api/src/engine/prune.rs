@@ -57,3 +57,21 @@ prune_report! {
     /// The names of the removed volumes.
     VolumePruneReport { volumes_deleted: String }
 }
+
+/// A volume that pruning would remove. Not part of Docker's API.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct PrunableVolume {
+    /// The volume's name.
+    pub name: String,
+    /// Changes when the volume is used or replaced.
+    pub fingerprint: String,
+}
+
+/// A request to prune the volumes that a user has confirmed. Not part of Docker's API.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ConfirmedPrune {
+    /// The volumes, as they were listed.
+    pub volumes: Vec<PrunableVolume>,
+}

@@ -3,9 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use swarm_proto::defaults::FILE_MODE;
+use swarm_proto::host::SecurityOption;
 use swarm_proto::v1;
 
 use crate::common::{ConvertError, HealthConfig, Mount, Ulimit, reject_if_set};
@@ -80,8 +83,9 @@ pub struct ContainerSpec {
     /// Extension: `--privileged`.
     #[serde(skip_deserializing, skip_serializing_if = "is_default")]
     pub privileged: bool,
-    /// Extension: all security options, including those that `Privileges` cannot express.
-    #[serde(skip_deserializing, skip_serializing_if = "is_default")]
+    /// Extension: all security options, including those that `Privileges` cannot express. A
+    /// request that has any is rejected.
+    #[serde(skip_serializing_if = "is_default")]
     pub security_opt: Vec<String>,
     /// Extension: `--device`.
     #[serde(skip_deserializing, skip_serializing_if = "is_default")]
@@ -187,6 +191,11 @@ impl TryFrom<ContainerSpec> for v1::ContainerSpec {
 
     fn try_from(spec: ContainerSpec) -> Result<Self, ConvertError> {
         reject_if_set("OpenStdin of a service", &spec.open_stdin)?;
+        if !spec.security_opt.is_empty() {
+            return Err(ConvertError::unsupported(
+                "SecurityOpt of a service (use Privileges)",
+            ));
+        }
         if !matches!(spec.isolation.as_str(), "" | "default") {
             return Err(ConvertError::unsupported(format!(
                 "isolation {:?}",
@@ -281,20 +290,74 @@ pub struct Privileges {
 #[serde(rename_all = "PascalCase", default)]
 pub struct SecurityProfile {
     pub mode: String,
+    /// The JSON of the seccomp mode "custom", in Base64.
+    #[serde(skip_serializing_if = "is_default")]
+    pub profile: String,
+}
+
+impl SecurityProfile {
+    fn with_mode(mode: &str) -> Self {
+        Self {
+            mode: mode.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the value of the security option `name`; `None` for the default profile.
+    fn option_value(&self, name: &str) -> Result<Option<String>, ConvertError> {
+        match (name, self.mode.as_str()) {
+            ("seccomp", "custom") => {
+                let json = BASE64.decode(&self.profile).ok();
+                let json = json.and_then(|it| serde_json::from_slice::<Value>(&it).ok());
+                let json = json.filter(Value::is_object).ok_or_else(|| {
+                    ConvertError::invalid(
+                        "a custom seccomp Profile must be a JSON object in Base64",
+                    )
+                })?;
+                Ok(Some(json.to_string()))
+            }
+            _ if !self.profile.is_empty() => Err(ConvertError::invalid(
+                "a Profile is applied only with the seccomp Mode \"custom\"",
+            )),
+            (_, "" | "default") => Ok(None),
+            (_, "unconfined" | "disabled") => Ok(Some("unconfined".to_owned())),
+            (_, other) => Err(ConvertError::unsupported(format!(
+                "{name} profile mode {other:?} (use default or unconfined)"
+            ))),
+        }
+    }
 }
 
 impl Privileges {
     fn new(security_options: &[String]) -> Self {
-        let has = |option: &str| security_options.iter().any(|known| known == option);
-        let profile = |mode: &str| SecurityProfile {
-            mode: mode.to_owned(),
-        };
-        Self {
-            seccomp: has("seccomp=unconfined").then(|| profile("unconfined")),
-            app_armor: has("apparmor=unconfined").then(|| profile("disabled")),
-            no_new_privileges: has("no-new-privileges"),
-            ..Self::default()
+        let mut privileges = Self::default();
+        for option in security_options
+            .iter()
+            .filter_map(|it| SecurityOption::parse(it))
+        {
+            match option {
+                SecurityOption::NoNewPrivileges(true) => privileges.no_new_privileges = true,
+                SecurityOption::SeccompUnconfined => {
+                    privileges.seccomp = Some(SecurityProfile::with_mode("unconfined"));
+                }
+                SecurityOption::SeccompProfile(json) => {
+                    privileges.seccomp = Some(SecurityProfile {
+                        mode: "custom".to_owned(),
+                        profile: BASE64.encode(json),
+                    });
+                }
+                SecurityOption::AppArmor("unconfined") => {
+                    privileges.app_armor = Some(SecurityProfile::with_mode("disabled"));
+                }
+                _ => {}
+            }
         }
+        privileges
+    }
+
+    /// Whether Docker's API has a field for a security option.
+    pub(super) fn can_express(option: &String) -> bool {
+        Self::new(std::slice::from_ref(option)) != Self::default()
     }
 
     fn security_options(&self) -> Result<Vec<String>, ConvertError> {
@@ -310,14 +373,10 @@ impl Privileges {
             options.push("no-new-privileges".to_owned());
         }
         for (name, profile) in [("seccomp", &self.seccomp), ("apparmor", &self.app_armor)] {
-            match profile.as_ref().map_or("", |profile| &profile.mode) {
-                "" | "default" => {}
-                "unconfined" | "disabled" => options.push(format!("{name}=unconfined")),
-                other => {
-                    return Err(ConvertError::unsupported(format!(
-                        "{name} profile mode {other:?} (use default or unconfined)"
-                    )));
-                }
+            if let Some(profile) = profile
+                && let Some(value) = profile.option_value(name)?
+            {
+                options.push(format!("{name}={value}"));
             }
         }
         Ok(options)

@@ -182,6 +182,11 @@ impl Network {
         for subnet in extended.ipam.config.iter_mut().flatten() {
             subnet.gateway.get_or_insert_default();
         }
+        // Docker's clients must not see this: Compose refuses a network with options that it has not set.
+        if network.is_encrypted() && network.follows_cluster_encryption() {
+            let encrypted = option::ENCRYPTED.to_owned();
+            extended.options.insert(encrypted, "true".to_owned());
+        }
         extended
     }
 
@@ -325,9 +330,6 @@ pub(super) fn driver_options(network: &v1::Network) -> BTreeMap<String, String> 
         .map(|subnet| subnet.vni.to_string())
         .collect();
     let mut options = network.spec.clone().unwrap_or_default().driver_opts;
-    if network.is_encrypted() && network.follows_cluster_encryption() {
-        options.insert(option::ENCRYPTED.to_owned(), "true".to_owned());
-    }
     let requested = options.entry(option::VXLAN_IDS.to_owned());
     requested.or_insert_with(|| vnis.join(","));
     options

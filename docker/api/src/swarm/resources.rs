@@ -16,6 +16,7 @@ pub struct ResourceRequirements {
     pub limits: Option<Resources>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reservations: Option<Resources>,
+    /// The swap in addition to the memory limit; -1 = unlimited. The stored limit is their sum.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub swap_bytes: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -118,12 +119,15 @@ impl ResourceRequirements {
                 .generic_resources
                 .push(resource);
         }
+        let memory = given.limits.map_or(0, |limits| limits.memory_bytes);
         Some(Self {
             limits,
             reservations,
-            swap_bytes: swap
-                .map(|swap| swap.memory_swap)
-                .filter(|bytes| *bytes != 0),
+            swap_bytes: match swap.map_or(0, |swap| swap.memory_swap) {
+                0 => None,
+                ..0 => Some(-1),
+                both => Some(both.saturating_sub(memory).max(0)),
+            },
             memory_swappiness: swap.and_then(|swap| swap.memory_swappiness),
         })
     }
@@ -149,13 +153,52 @@ impl ResourceRequirements {
         Ok(counts)
     }
 
-    /// Returns the swap settings, if there are any.
-    pub(super) fn swap(&self) -> Option<v1::CpuMemoryOptions> {
+    /// Returns the swap settings, if there are any. Fails for a swap limit without a memory limit.
+    pub(super) fn swap(&self) -> Result<Option<v1::CpuMemoryOptions>, ConvertError> {
+        let memory = self.limits.as_ref().map_or(0, |limits| limits.memory_bytes);
+        let memory_swap = match self.swap_bytes {
+            None => 0,
+            Some(..0) => -1,
+            Some(swap) if memory > 0 => memory.saturating_add(swap),
+            Some(_) => {
+                return Err(ConvertError::invalid(
+                    "a swap limit needs a memory limit: add --limit-memory, or remove --memory-swap",
+                ));
+            }
+        };
         let is_set = self.swap_bytes.is_some() || self.memory_swappiness.is_some();
-        is_set.then(|| v1::CpuMemoryOptions {
-            memory_swap: self.swap_bytes.unwrap_or(0),
+        Ok(is_set.then(|| v1::CpuMemoryOptions {
+            memory_swap,
             memory_swappiness: self.memory_swappiness,
             ..v1::CpuMemoryOptions::default()
-        })
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn swap_is_in_addition_to_the_memory_limit() {
+        for (swap, both) in [(0, 200), (50, 250), (-1, -1)] {
+            let sent = json!({"Limits": {"MemoryBytes": 200}, "SwapBytes": swap});
+            let sent: ResourceRequirements = serde_json::from_value(sent).unwrap();
+            let limits = sent.swap().unwrap();
+            assert_eq!(limits.as_ref().unwrap().memory_swap, both);
+            let stored = v1::TaskSpec {
+                resources: Some((&sent).into()),
+                host: Some(v1::HostOptions {
+                    limits,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            assert_eq!(ResourceRequirements::of(&stored), Some(sent));
+        }
+        let alone: ResourceRequirements = serde_json::from_value(json!({"SwapBytes": 0})).unwrap();
+        assert!(alone.swap().is_err());
     }
 }

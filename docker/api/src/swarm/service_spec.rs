@@ -81,6 +81,10 @@ pub fn from_request(mut body: Value) -> Result<v1::ServiceSpec, ConvertError> {
     if let Some(body) = body.as_object_mut() {
         body.retain(|key, _| !key.eq_ignore_ascii_case("Networks"));
     }
+    // Hooks cannot be set here, and `docker_extra` would show their variables to every reader.
+    if let Some(template) = body.get_mut("TaskTemplate").and_then(Value::as_object_mut) {
+        template.remove("PreStart");
+    }
     let written = ServiceSpec::from(&spec);
     spec.docker_extra = extra::extract(&body, &written);
     // Protobuf has one entry per host name, which loses the layout of the lines.

@@ -7,11 +7,11 @@ use serde_json::json;
 use swarm_proto::defaults::{STACK_LABEL, UPDATE_MONITOR};
 use swarm_proto::v1;
 
-use super::container_spec::host_entries;
+use super::container_spec::{Privileges, host_entries};
 use super::extra::{self, WithExtra};
 use super::service_spec::{ServiceSpec, from_request, insert_defaults};
 use super::task_spec::TaskSpec;
-use crate::serialize::to_json;
+use crate::serialize::{non_default, to_json};
 use crate::time::std_nanos;
 
 /// What `docker service create` sends for the flags that were not given.
@@ -131,7 +131,13 @@ pub fn keep_unchanged(old: &v1::ServiceSpec, new: &mut v1::ServiceSpec) {
     if let (Some(old), Some(unchanged), Some(new)) = (&old.task, &unchanged.task, &mut new.task) {
         keep(&old.resources, &unchanged.resources, &mut new.resources);
         keep(&old.placement, &unchanged.placement, &mut new.placement);
-        keep(&old.host, &unchanged.host, &mut new.host);
+        if new.host == unchanged.host {
+            new.host.clone_from(&old.host);
+        } else {
+            let [old, unchanged, sent] =
+                [&old.host, &unchanged.host, &new.host].map(|it| it.clone().unwrap_or_default());
+            new.host = non_default(changed_host(old, &unchanged, sent));
+        }
     }
     // `docker service update` sends back the default order that it has been shown.
     insert_defaults(&mut unchanged);
@@ -144,6 +150,34 @@ pub fn keep_unchanged(old: &v1::ServiceSpec, new: &mut v1::ServiceSpec) {
         {
             new.order_is_default = true;
         }
+    }
+}
+
+/// Returns `old` with the options of `sent` for which Docker's API has fields. The others, such as an
+/// AppArmor profile or a CPU set, stay.
+fn changed_host(
+    mut old: v1::HostOptions,
+    unchanged: &v1::HostOptions,
+    sent: v1::HostOptions,
+) -> v1::HostOptions {
+    if sent.security_options != unchanged.security_options {
+        old.security_options
+            .retain(|option| !Privileges::can_express(option));
+        old.security_options.extend(sent.security_options);
+    }
+    let swap = sent.limits.unwrap_or_default();
+    let limits = v1::CpuMemoryOptions {
+        memory_swap: swap.memory_swap,
+        memory_swappiness: swap.memory_swappiness,
+        ..old.limits.take().unwrap_or_default()
+    };
+    v1::HostOptions {
+        limits: non_default(limits),
+        network_mode: sent.network_mode,
+        oom_score_adj: sent.oom_score_adj,
+        sysctls: sent.sysctls,
+        ulimits: sent.ulimits,
+        ..old
     }
 }
 
@@ -170,6 +204,39 @@ mod tests {
         let mut spec = from_request(body).unwrap();
         mark_as_sent(&mut spec);
         spec
+    }
+
+    #[test]
+    fn an_update_keeps_the_restrictions_that_its_client_does_not_change() {
+        let profile = r#"seccomp={"defaultAction":"SCMP_ACT_LOG"}"#;
+        let host = v1::HostOptions {
+            security_options: ["apparmor=strict", "no-new-privileges:true", profile]
+                .map(str::to_owned)
+                .into(),
+            network_mode: "none".to_owned(),
+            ipc_mode: "none".to_owned(),
+            limits: Some(v1::CpuMemoryOptions {
+                cpuset_cpus: "0".to_owned(),
+                ..v1::CpuMemoryOptions::default()
+            }),
+            ..v1::HostOptions::default()
+        };
+        let mut old = sent(json!({"Image": "a"}));
+        old.task.as_mut().unwrap().host = Some(host.clone());
+        let updated = |key: &str, value: Value| {
+            let mut body = shown(&old);
+            body["TaskTemplate"]["ContainerSpec"][key] = value;
+            let mut new = from_request(body).unwrap();
+            keep_unchanged(&old, &mut new);
+            new.task.unwrap().host.clone().unwrap()
+        };
+        let expected = v1::HostOptions {
+            oom_score_adj: 5,
+            ..host
+        };
+        assert_eq!(updated("OomScoreAdj", json!(5)), expected);
+        let lifted = updated("Privileges", json!({}));
+        assert_eq!(lifted.security_options, ["apparmor=strict"]);
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use swarm_proto::host::{HOST_NETWORK, NO_NETWORK};
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::placement_preference::Preference;
 use swarm_proto::v1::{self, RestartCondition};
@@ -94,13 +95,11 @@ pub struct SilencePolicy {
 impl From<&v1::TaskSpec> for TaskSpec {
     fn from(spec: &v1::TaskSpec) -> Self {
         let host = spec.host.clone().unwrap_or_default();
-        let host_network = (!host.network_mode.is_empty()).then(|| NetworkAttachmentConfig {
+        let mode = (!host.network_mode.is_empty()).then(|| NetworkAttachmentConfig {
             target: docker_id(&host.network_mode),
             ..NetworkAttachmentConfig::default()
         });
-        let networks = host_network
-            .into_iter()
-            .chain(spec.networks.iter().map(Into::into));
+        let networks = mode.into_iter().chain(spec.networks.iter().map(Into::into));
         Self {
             container_spec: Some(ContainerSpec::new(
                 &spec.container.clone().unwrap_or_default(),
@@ -171,13 +170,8 @@ impl TryFrom<TaskSpec> for v1::TaskSpec {
             .map(ResourceRequirements::generic_counts)
             .transpose()?;
         let mut host = v1::HostOptions::try_from(&container)?;
-        host.limits = resources.and_then(ResourceRequirements::swap);
-        let mut networks = spec.networks;
-        if networks.iter().any(NetworkAttachmentConfig::is_host) {
-            networks.retain(|network| !network.is_host());
-            "host".clone_into(&mut host.network_mode);
-        }
-        Ok(Self {
+        host.limits = resources.map_or(Ok(None), ResourceRequirements::swap)?;
+        let mut task = Self {
             container: Some(container.try_into()?),
             host: non_default(host),
             log_driver: spec.log_driver.map(|driver| v1::LogDriver {
@@ -188,11 +182,13 @@ impl TryFrom<TaskSpec> for v1::TaskSpec {
             resources: resources.map(Into::into),
             restart: spec.restart_policy.map(TryInto::try_into).transpose()?,
             placement: spec.placement.map(Into::into),
-            networks: networks.into_iter().map(Into::into).collect(),
+            networks: spec.networks.into_iter().map(Into::into).collect(),
             force_update: spec.force_update,
             silence: None,
             pre_start: Vec::new(),
-        })
+        };
+        task.settle_network_mode();
+        Ok(task)
     }
 }
 
@@ -207,13 +203,6 @@ pub struct NetworkAttachmentConfig {
     pub driver_opts: BTreeMap<String, String>,
 }
 
-impl NetworkAttachmentConfig {
-    /// Returns whether the target is the host network, which clients also refer to by its ID.
-    fn is_host(&self) -> bool {
-        self.target == "host" || self.target == docker_id("host")
-    }
-}
-
 impl From<&v1::NetworkAttachmentConfig> for NetworkAttachmentConfig {
     fn from(network: &v1::NetworkAttachmentConfig) -> Self {
         Self {
@@ -226,8 +215,11 @@ impl From<&v1::NetworkAttachmentConfig> for NetworkAttachmentConfig {
 
 impl From<NetworkAttachmentConfig> for v1::NetworkAttachmentConfig {
     fn from(network: NetworkAttachmentConfig) -> Self {
+        // Clients also refer to the networks that select a mode by their IDs.
+        let mut modes = [HOST_NETWORK, NO_NETWORK].into_iter();
+        let mode = modes.find(|mode| docker_id(mode) == network.target);
         Self {
-            target: network.target,
+            target: mode.map_or(network.target, str::to_owned),
             aliases: network.aliases,
             driver_opts: network.driver_opts,
             ..Self::default()

@@ -1,10 +1,13 @@
 //! Rejects create requests with options that are invalid or that this engine lacks. Pure.
 
-use swarm_docker_api::common::{ConvertError, reject_if_set};
+use swarm_docker_api::common::ConvertError;
 use swarm_docker_api::engine::create::CreateRequest;
-use swarm_docker_api::engine::host_config::DeviceRequest;
+use swarm_docker_api::engine::host_config::{DeviceRequest, HostConfig};
 use swarm_docker_api::engine::stored::clean_path;
 use swarm_proto::extra_host;
+use swarm_proto::host::{HOST_NETWORK, HOST_PORT_ADDRESS};
+use swarm_proto::validate::Invalid;
+use swarm_proto::validate::host::{dropped_capabilities, selinux_label};
 
 /// Rejects unsupported or invalid options, with an error that names the option.
 pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
@@ -12,18 +15,8 @@ pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
         return Err(ConvertError::invalid("no image was specified"));
     }
     let host = &create.host_config;
-    for (feature, value) in [
-        ("--storage-opt", &host.storage_opt),
-        ("--blkio-weight-device", &host.blkio_weight_device),
-        ("--device-read-bps", &host.blkio_device_read_bps),
-        ("--device-write-bps", &host.blkio_device_write_bps),
-        ("--device-read-iops", &host.blkio_device_read_iops),
-        ("--device-write-iops", &host.blkio_device_write_iops),
-        ("--cpu-rt-period", &host.cpu_realtime_period),
-        ("--cpu-rt-runtime", &host.cpu_realtime_runtime),
-    ] {
-        reject_if_set(feature, value)?;
-    }
+    host.check_limits()?;
+    check_restrictions(host).map_err(|error| ConvertError::Invalid(error.to_string()))?;
     host.device_requests
         .iter()
         .try_for_each(DeviceRequest::check_driver)?;
@@ -66,6 +59,22 @@ pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
         Some((_, feature)) => Err(ConvertError::Unsupported(feature)),
         None => Ok(()),
     }
+}
+
+/// Rejects the restrictions that Docker accepts although it may not apply them.
+fn check_restrictions(host: &HostConfig) -> Result<(), Invalid> {
+    dropped_capabilities(
+        host.privileged,
+        host.cap_drop.as_deref().unwrap_or_default(),
+    )?;
+    let mut bindings = host.port_bindings.values().flatten();
+    if host.network_mode() == HOST_NETWORK
+        && bindings.any(|it| !matches!(it.host_ip.as_str(), "" | "0.0.0.0" | "::"))
+    {
+        return Err(Invalid::Argument(HOST_PORT_ADDRESS.to_owned()));
+    }
+    let mut options = host.security_opt.iter().flatten();
+    options.try_for_each(|option| selinux_label(option))
 }
 
 /// Rejects invalid values with Docker's messages.

@@ -11,9 +11,8 @@ use crate::version::ApiVersion;
 
 /// The fields that are ignored in requests of older API versions, by the minor version that
 /// introduced them. A list on the path stands for each of its items.
-const INTRODUCED: [(u32, &[&str]); 6] = [
+const INTRODUCED: [(u32, &[&str]); 5] = [
     (25, &["HostConfig", "AutoRemove"]),
-    (40, &["HostConfig", "Mounts", "BindOptions", "NonRecursive"]),
     (
         42,
         &["HostConfig", "Mounts", "BindOptions", "CreateMountpoint"],
@@ -124,10 +123,12 @@ mod tests {
 
     #[test]
     fn newer_fields_are_ignored_and_older_defaults_apply() {
-        let mount = json!({"Type": "bind", "BindOptions": {"NonRecursive": true}});
+        let options = json!({"NonRecursive": true, "CreateMountpoint": true});
+        let mount = json!({"Type": "bind", "BindOptions": options});
         let given = json!({"hostconfig": {"annotations": {"a": "b"}, "Mounts": [mount]}});
         assert_eq!(adapted(given.clone(), 43).unwrap(), given);
-        let mount = json!({"Type": "bind", "BindOptions": {}});
+        // A field that restricts the container applies in every version.
+        let mount = json!({"Type": "bind", "BindOptions": {"NonRecursive": true}});
         let expected = json!({"hostconfig": {"Mounts": [mount], "IpcMode": "shareable"}});
         assert_eq!(adapted(given, 39).unwrap(), expected);
         let bare = adapted(json!({}), 39).unwrap();

@@ -22,9 +22,9 @@ pub(super) async fn collect(
 
 /// Returns the managers' warnings about the service's mounts.
 async fn of_mounts(api: &Api, service: &Service) -> Vec<String> {
-    let (services, images) = (vec![service.id.clone()], Vec::new());
+    let services = vec![service.id.clone()];
     let mut client = api.volume_control();
-    let response = client.get_volume_warnings(GetVolumeWarningsRequest { services, images });
+    let response = client.get_volume_warnings(GetVolumeWarningsRequest { services });
     let warnings = response
         .await
         .map(|response| response.into_inner().warnings);

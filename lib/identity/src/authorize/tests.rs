@@ -61,6 +61,7 @@ const OF_AGENTS: &[&str] = &[
     "/swarm.v1.NodeAssets/",
     "/swarm.v1.BlobRelay/",
     "/swarm.v1.Machines/",
+    "/swarm.v1.PortTest/",
     "/swarm.v1.Tasks/",
     "/swarm.v1.Survivor/",
     "/swarm.v1.Relay/Open",

@@ -18,7 +18,7 @@ use swarm_proto::errors::with_causes;
 use swarm_proto::v1::survivor_client::SurvivorClient;
 use swarm_proto::v1::{ManagerPeer, Nothing, Replica, SessionInfo};
 use tokio::time::timeout;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{AddrError, CALLS, Identity, connect_checked};
 use crate::ca::RootDigest;
@@ -175,7 +175,7 @@ fn judge(known: &Known, approved: u64, server: &Server) -> Result<Verdict, Distr
 fn objects(known: &Known, other: &Replica, server: &Server) -> bool {
     other.has_quorum
         && other.epoch >= known.epoch
-        // Older swarmd versions do not list their managers.
+        // An empty list excludes no server.
         && !other.managers.is_empty()
         && !server.succeeds(&other.managers)
 }
@@ -218,12 +218,6 @@ pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, Query
     let mut client = SurvivorClient::new(channel?);
     let replica = match timeout(QUERY_MAX, client.get_replica(Nothing {})).await {
         Ok(Ok(response)) => response.into_inner(),
-        // Old swarmd versions lack both this RPC and disaster recovery, so use recovery number 0.
-        Ok(Err(status))
-            if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) =>
-        {
-            Replica::default()
-        }
         Ok(Err(status)) => return Err(QueryError::Request(status)),
         Err(_) => return Err(QueryError::TimedOut),
     };

@@ -768,3 +768,76 @@ fn a_volume_that_was_in_use_when_its_node_was_lost_has_no_age() {
         "{shown}"
     );
 }
+
+/// Gives the first volume a last backup from this time, on another host.
+fn backed_up(mut known: Known, seconds: u64) -> Known {
+    known.volumes[0].last_backup = Some(BackupRecord {
+        time: at(seconds),
+        location: "h1:/mnt/file".to_owned(),
+        ..BackupRecord::default()
+    });
+    known
+}
+
+/// The volume on h3 has moved there from h2 at the time 1000.
+fn moved() -> Known {
+    let mut known = replicas(&["h3"]);
+    known.volumes[0].superseded.push(SupersededCopy {
+        node_id: "id-h2".to_owned(),
+        hostname: "h2".to_owned(),
+        serial: Some(3),
+        last_used_at: at(1000),
+        ..SupersededCopy::default()
+    });
+    known
+}
+
+#[test]
+fn a_recorded_backup_that_the_location_lacks_is_passed_over_only_by_choice() {
+    let older = [claiming("h3", 1, 2)];
+    for (known, backups) in [
+        (backed_up(moved(), 1001), &[][..]),
+        (backed_up(moved(), 1001), &older),
+        (backed_up(replicas(&["h3"]), 1001), &older),
+        (
+            backed_up(replicas(&["h3"]).with_standby("h2", 7), 1008),
+            &[],
+        ),
+    ] {
+        let step = first_step(&known, backups, "h3");
+        assert_eq!(step.kind(), RestoreStepKind::Choice, "{}", step.message);
+        let newer = "run `swarm volume restore db /mnt/file` on h1; to use the older data";
+        assert!(step.message.contains(newer), "{}", step.message);
+    }
+}
+
+#[test]
+fn no_step_denies_a_recorded_backup() {
+    for (known, kind) in [
+        (moved(), RestoreStepKind::Change),
+        (replicas(&["h3"]), RestoreStepKind::Problem),
+    ] {
+        assert!(first_step(&known, &[], "h3").message.contains("no backup"));
+        let step = first_step(&backed_up(known, 999), &[], "h3");
+        let text = &step.message;
+        assert_eq!(step.kind(), kind, "{text}");
+        assert!(
+            text.contains("h1:/mnt/file") && !text.contains("no backup"),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn a_recorded_backup_that_the_location_has_needs_no_choice_whatever_the_clocks_say() {
+    let recorded = DataCopy {
+        time: at(1000),
+        ..claiming("h3", 1, 2)
+    };
+    let known = backed_up(replicas(&["h3"]), 1001);
+    let step = first_step(&known, &[recorded, claiming("h3", 1, 3)], "h3");
+    assert_eq!(
+        (step.kind(), &*step.newer_backup),
+        (RestoreStepKind::Change, "")
+    );
+}

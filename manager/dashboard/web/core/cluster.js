@@ -7,7 +7,7 @@ import { ApiError, get, messageOf, session } from "/core/api.js";
  * @typedef {Named & {up: boolean, availability: string, manager: boolean, leader: boolean, address: string, version: string,
  *   cpus: number, memory: number, used: Used}} Node
  * @typedef {{number: number, state: string, started: number, ended: number, scheduled: boolean}} Run
- * @typedef {Named & {image: string, revision: number, range: string | null, mode: string, wanted: number, running: number,
+ * @typedef {Named & {image: string, revision: number, fingerprint: string, range: string | null, mode: string, wanted: number, running: number,
  *   trouble: string | null, waits: boolean, updating: boolean, ports: string[], ingress: boolean, routed: boolean, urls: string[], networks: string[], secrets: string[],
  *   configs: string[], schedule: string | null, nextRun: number | null, runs: Run[], used: Used}} Service
  * @typedef {Named & {service: string, node: string, state: string, text: string, since: number, runs?: boolean,

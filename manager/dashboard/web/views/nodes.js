@@ -57,10 +57,11 @@ export function NodePage({ name }) {
     <${Card} title="Tasks">${taskTable(tasksOn(node), "No tasks on this node.")}<//>
     ${volumes.length > 0 && html`<${Card} title="Volumes">${volumeTable(volumes, "")}<//>`}
     <${Diagnosis} section="nodes" id=${node.id} />`;
+  // Each button keeps its place when the availability changes.
   const actions = [
-    node.availability !== "active" && actionButton("admin", "Activate", () => setAvailability(node, "active")),
-    node.availability !== "pause" && actionButton("admin", "Pause scheduling", () => setAvailability(node, "pause")),
-    node.availability !== "drain" && actionButton("admin", "Drain", () => drain(node)),
+    actionButton("admin", "Activate", () => setAvailability(node, "active"), node.availability !== "active"),
+    actionButton("admin", "Pause scheduling", () => setAvailability(node, "pause"), node.availability !== "pause"),
+    actionButton("admin", "Drain", () => drain(node), node.availability !== "drain"),
   ];
   const tabs = {
     overview: ["Overview", overview],

@@ -132,7 +132,7 @@ function versions(service, revisions) {
   return revisions.map((revision, at) => {
     const aside = html`<span class="soft grow" title=${date(revision.since)}>${revision.since > 0 && relative(revision.since)}</span>
       ${revision.failed && tags(["failed"])}
-      ${at === 0 ? tags(["current"]) : actionButton("deploy", `Roll back to version ${revision.number}`, () => rollBack(service, revision))}`;
+      ${at === 0 ? tags(["current"]) : actionButton("deploy", `Roll back to version ${revision.number}`, () => rollBack(service, revision.number))}`;
     return html`<${Card} key=${revision.number} title="Version ${revision.number}" aside=${aside}><div class="body">
       ${revision.update ? differences(revision.update) : html`<p class="soft">The oldest version that is kept, with the image ${revision.image}.</p>`}
     </div><//>`;
@@ -154,7 +154,7 @@ function ServiceDetails({ service }) {
     service.mode === "replicated" && actionButton("deploy", "Scale", () => scale(service)),
     actionButton("deploy", "Update image", () => update(service)),
     actionButton("deploy", job ? "Run now" : "Restart tasks", () => restart(service)),
-    previous && actionButton("deploy", "Roll back", () => rollBack(service, previous)),
+    previous && actionButton("deploy", "Roll back", () => rollBack(service, previous.number)),
     actionButton("deploy", "Remove", () => remove(service)),
   ];
   const tabs = {

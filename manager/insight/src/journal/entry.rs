@@ -8,7 +8,10 @@ use swarm_proto::difference::REPLACES_TASKS;
 use swarm_proto::task_restart::KILLED_AFTER_GRACE;
 use swarm_proto::task_state;
 use swarm_proto::time::{since_epoch, timestamp};
-use swarm_proto::v1::{Happening, JournalEntry, Meta, Object, ObjectKind, Service, Task, object};
+use swarm_proto::v1::{
+    Happening, JournalEntry, Meta, Object, ObjectKind, Service, Task, TaskAccess, object,
+    task_access,
+};
 use swarm_store::{AnyObject, Change, Event, State};
 
 use super::{assets, nodes, objects, services, volumes};
@@ -24,11 +27,46 @@ const INTERNAL_KINDS: [ObjectKind; 3] = [
 /// Maximum number of changed settings that one entry lists.
 const CHANGES_SHOWN: usize = 50;
 
-/// Returns one entry for each object in `change`. `now` is used if the change has no timestamp.
+/// Returns one entry for each object in `change`, or for its access. `now` is used if the change has no timestamp.
 pub fn entries(change: &Change, now: Duration) -> impl Iterator<Item = JournalEntry> + '_ {
     let now = change.at.as_ref().map_or(now, since_epoch);
     let events = change.events.iter();
-    events.filter_map(move |event| entry(event, change, now))
+    let access = change.access.as_ref().map(|it| of_access(it, change, now));
+    events
+        .filter_map(move |event| entry(event, change, now))
+        .chain(access)
+}
+
+fn of_access(access: &TaskAccess, change: &Change, now: Duration) -> JournalEntry {
+    let (action, subject) = match access.kind() {
+        task_access::Kind::Exec => ("exec", access.program.as_str()),
+        task_access::Kind::Attach => ("attach", "the main process"),
+    };
+    let mut detail = subject.to_owned();
+    if access.terminal {
+        detail += " in a terminal";
+    }
+    if access.delay_seconds > 0 {
+        let seconds = access.delay_seconds;
+        detail += &format!(" ({seconds}s earlier, while no manager was reachable)");
+    }
+    let happening = Happening {
+        at: Some(timestamp(now)),
+        kind: ObjectKind::Task.into(),
+        id: access.task_id.clone(),
+        name: access.task_name.clone(),
+        action: action.to_owned(),
+        detail,
+        node: change.state.hostname_of(&access.node_id).to_owned(),
+        service_id: access.service_id.clone(),
+        node_id: access.node_id.clone(),
+        index: change.index,
+        author: change.author.as_deref().cloned(),
+    };
+    JournalEntry {
+        event: Some(happening),
+        before: None,
+    }
 }
 
 fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> {

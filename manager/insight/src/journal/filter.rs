@@ -8,6 +8,8 @@ use std::time::Duration;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{EventsRequest, Happening, JournalEntry, ObjectKind, object};
 
+use super::quoted_values;
+
 /// The actions that every task goes through, apart from running and ending.
 const ROUTINE_STEPS: [&str; 10] = [
     "create",
@@ -51,7 +53,8 @@ impl EventFilter {
     pub fn select(&self, entry: JournalEntry) -> Option<Happening> {
         let before = entry.before.and_then(|before| before.object);
         let is_job = matches!(before, Some(object::Object::Task(task)) if task.run > 0);
-        let event = entry.event.filter(|event| self.matches(event))?;
+        let mut event = entry.event.filter(|event| self.matches(event))?;
+        quoted_values::remove(&mut event);
         let is_noise = match event.kind() {
             ObjectKind::Task => is_routine_step(&event, is_job) && !self.asks_for_steps(&event),
             // The cluster has updated its own bookkeeping.

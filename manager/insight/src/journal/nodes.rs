@@ -91,6 +91,7 @@ fn description(settings: &mut Settings, description: &NodeDescription) {
         taken_ports: _,
         tunnel_key: _,
         encryption: _,
+        needs_relay: _,
         machine: _,
         trust_root_digest: _,
         issuer_digest: _,

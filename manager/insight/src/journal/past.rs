@@ -75,7 +75,7 @@ pub async fn object_at(
     let mut others = HashSet::new();
     let reading = journal.read(at, move |entry| {
         if time_of(&entry) > at
-            && let Some(event) = entry.event
+            && let Some(event) = entry.event.filter(|event| !event.is_access())
         {
             let mut found = sink.lock();
             let known = found.first().map(|(id, _)| id.clone());
@@ -140,7 +140,8 @@ pub async fn changes(
     let reading = journal.read(from, move |entry| {
         let mut seen = sink.lock();
         let at = time_of(&entry);
-        if let Some(event) = entry.event.filter(|event| wanted.contains(&event.kind)) {
+        let event = entry.event.filter(|event| !event.is_access());
+        if let Some(event) = event.filter(|event| wanted.contains(&event.kind)) {
             let key = (event.kind, event.id);
             if at > to {
                 if let Some((_, later)) = seen.get_mut(&key) {

@@ -5,7 +5,6 @@ use std::time::Duration;
 use swarm_identity::host_certificate;
 use swarm_manager::certificates::{self, Host, expiry, secret_data};
 use swarm_manager::images::{self, reach, reconciler};
-use swarm_proto::level::SITES;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{AcmeConfig, ClusterImage, Finding, Severity};
 use swarm_store::State;
@@ -101,8 +100,7 @@ fn time_left(view: &View<'_>, host: &str) -> Duration {
 fn of_secret(view: &View<'_>, name: &str, host: &Host<'_>, secret: &str) -> Option<Trouble> {
     // The last usable certificate stays in service.
     let has_other = || {
-        let pem =
-            certificates::served_pem(view.state, name, host, view.state.allows(SITES).is_ok());
+        let pem = certificates::served_pem(view.state, name, host);
         let leaf = pem.and_then(|pem| host_certificate::check(&pem, name).ok());
         leaf.is_some_and(|leaf| leaf.defect(view.now).is_none())
     };
@@ -194,13 +192,10 @@ fn of_order(view: &View<'_>, host: &str) -> Option<Trouble> {
         ),
     };
     let next = since_epoch(&failure.retry_at.unwrap_or_default()).saturating_sub(view.now);
-    let sooner = match (
-        certificates::held_until(record, &config) > view.now,
-        view.state.allows(SITES),
-    ) {
-        (true, _) => "as the CA asks".to_owned(),
-        (false, Ok(())) => format!("or at once after `swarm certificate renew {host}`"),
-        (false, Err(_)) => "or at once after `swarm service update --force`".to_owned(),
+    let sooner = if certificates::held_until(record, &config) > view.now {
+        "as the CA asks".to_owned()
+    } else {
+        format!("or at once after `swarm certificate renew {host}`")
     };
     Some(Trouble {
         text: format!("{text}: {}", failure.cause),

@@ -1,7 +1,6 @@
 //! Notes on backups, from the records of the last ones. [`super::hosts`] reports failures.
 
 use swarm_backup::selection::{omitted_binds, select};
-use swarm_proto::level::BACKUPS;
 use swarm_proto::v1::{BackupRecord, ClusterVolume};
 use swarm_store::State;
 
@@ -59,11 +58,7 @@ fn binds(state: &State, found: &mut Findings) {
 }
 
 pub(super) fn check(state: &State, found: &mut Findings) {
-    // Older managers cannot record a backup.
-    let Some(cluster) = state
-        .cluster()
-        .filter(|_| state.allows(BACKUPS).is_ok() && !state.is_rehearsal())
-    else {
+    let Some(cluster) = state.cluster().filter(|_| !state.is_rehearsal()) else {
         return;
     };
     let mut lacking = Vec::new();
@@ -93,7 +88,7 @@ pub(super) fn check(state: &State, found: &mut Findings) {
                 "wait for the schedule, which begins with a new volume within a minute"
             }
             _ => {
-                "schedule backups with `swarm backup schedule --every 6h --volumes LOCATION`, or exclude a service with the label swarm.backup=false"
+                "schedule backups with `swarm backup schedule --every 6h LOCATION`, or exclude a service with the label swarm.backup=false"
             }
         };
         let note = found.add_general(Code::NoBackup, "backups", text, advice);

@@ -83,7 +83,7 @@ codes! {
     NodeCloned = "node-cloned", Error;
     /// A node has run on two copies of its data directory, one after the other.
     NodeDiverged = "node-diverged", Warning;
-    /// A node runs an older `swarmd` than the others.
+    /// A node runs an older `swarmd` than the others; an error if it is too old to get tasks.
     OlderVersion = "older-version", Note;
     /// A node's clock is more than 2 s off.
     ClockSkew = "clock-skew", Warning;
@@ -109,8 +109,6 @@ codes! {
     PathBroken = "path-broken", Error;
     /// A path loses large packets, so the containers use a lower MTU.
     MtuLowered = "mtu-lowered", Note;
-    /// Unencrypted overlay traffic crosses public addresses or NAT; a note if an admin chose that.
-    CleartextOverlay = "cleartext-overlay", Warning;
     /// The encryption of all overlays is being turned on or off; a warning if that is blocked.
     EncryptionSwitching = "encryption-switching", Note;
     /// A link, address, route or DNS server on a node is broken.
@@ -139,14 +137,10 @@ codes! {
     VolumeRestoring = "volume-restoring", Note;
     /// A task is stopped while its volume moves; a warning after 5 s.
     VolumeMoving = "volume-moving", Note;
-    /// The updates of a service from an earlier release run two writers on its data.
-    WritersOverlap = "writers-overlap", Warning;
     /// Two services write to the same data, and one seems to be the other under a new name.
     TwoWriters = "two-writers", Warning;
     /// A service has taken a volume over without the hostname under which its data was written.
     HostnameChanged = "hostname-changed", Note;
-    /// A task that moves would leave the data of a bind mount behind.
-    BindLeftBehind = "bind-left-behind", Warning;
     /// A task has written to a `VOLUME` of its image that does not outlive it.
     VolumeNotKept = "volume-not-kept", Warning;
     /// The kernel has killed a process of a running or completed task for lack of memory; a note after an hour.
@@ -256,14 +250,11 @@ impl Code {
                 | Self::BackupsNotPruned
                 | Self::VolumeShrunk
                 | Self::MtuLowered
-                | Self::CleartextOverlay
                 | Self::NetworkRepaired
                 | Self::PolicyUnknownService
                 | Self::RolledBack
-                | Self::WritersOverlap
                 | Self::TwoWriters
                 | Self::HostnameChanged
-                | Self::BindLeftBehind
                 | Self::VolumeNotKept
                 | Self::OomKill
                 | Self::KilledAfterGrace

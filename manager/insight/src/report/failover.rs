@@ -3,7 +3,6 @@
 use swarm_manager::images::kept;
 use swarm_manager::orchestrator::view::{is_live, is_serving};
 use swarm_manager::volumes::spread;
-use swarm_proto::level::FAILOVER;
 use swarm_proto::v1::{PullPolicy, Service};
 use swarm_store::State;
 
@@ -19,13 +18,8 @@ const NAMES_SHOWN: usize = 3;
 pub(super) fn check(state: &State, found: &mut Findings) {
     for service in state.services() {
         on_one_node(state, service, found);
-    }
-    // Older managers record neither fences nor kept images, and have a finding of their own.
-    if state.feature_level() >= FAILOVER {
-        for service in state.services() {
-            login(state, service, found);
-            fences(state, service, found);
-        }
+        login(state, service, found);
+        fences(state, service, found);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarm_manager::volumes::{data_rule, hostnames, overlap, rivals};
+use swarm_manager::volumes::{data_rule, hostnames, rivals};
 use swarm_store::State;
 
 use super::code::Code;
@@ -12,14 +12,6 @@ use super::objects;
 pub(super) fn check(state: &State, found: &mut Findings) {
     let mut pairs = BTreeSet::new();
     for service in state.services() {
-        if let Some(text) = overlap::unprotected(state, service) {
-            found.add(
-                Code::WritersOverlap,
-                objects::service(service),
-                text,
-                overlap::CHOICE,
-            );
-        }
         if let Some(rival) = rivals::find(state, service)
             && pairs.insert(BTreeSet::from([&service.id, &rival.service.id]))
         {
@@ -39,17 +31,9 @@ pub(super) fn check(state: &State, found: &mut Findings) {
                 advice,
             );
         }
-        let risks = [
-            (Code::BindLeftBehind, data_rule::left_behind(state, service)),
-            (
-                Code::VolumeNotKept,
-                data_rule::unkept_volumes(state, service),
-            ),
-        ];
-        for (code, risk) in risks {
-            if let Some(risk) = risk {
-                found.add(code, objects::service(service), risk.text, risk.remedy);
-            }
+        if let Some(risk) = data_rule::unkept_volumes(state, service) {
+            let subject = objects::service(service);
+            found.add(Code::VolumeNotKept, subject, risk.text, risk.remedy);
         }
     }
 }

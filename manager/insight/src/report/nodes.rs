@@ -10,7 +10,7 @@ use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     ClusterVolume, HopState, Node, NodeAvailability, NodeRole, Severity, TaskState,
 };
-use swarm_store::{State, is_older_than};
+use swarm_store::State;
 
 use super::code::Code;
 use super::findings::{Findings, Handle};
@@ -62,13 +62,36 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
                 }
             }
         }
-        if is_older_than(known, newest.unwrap_or(0)) {
+        if node.is_too_old() {
+            too_old(state, node, &known.engine_version, found);
+        } else if node
+            .reported_level()
+            .is_some_and(|level| Some(level) < newest)
+        {
             let text = format!("runs an older swarmd ({})", known.engine_version);
             let advice = "upgrade the node with `swarm upgrade`: new features are unavailable until all nodes support them";
             found.add(Code::OlderVersion, objects::node(node), text, advice);
         }
     }
     shared_hostnames(state, found);
+}
+
+fn too_old(state: &State, node: &Node, version: &str, found: &mut Findings) {
+    let mut text =
+        format!("its swarmd ({version}) is too old: it keeps its tasks, but gets no new ones");
+    if !swarm_manager::assets::may_serve_routes(state, &node.id) {
+        text.push_str(", and it serves no routes, because some have access rules");
+    }
+    let advice = if node.manager_status.is_some() {
+        swarm_proto::level::jump_advice()
+    } else {
+        format!(
+            "run `swarm upgrade {}` with this release, or stop its swarmd and install this release there",
+            node.hostname()
+        )
+    };
+    let finding = found.add(Code::OlderVersion, objects::node(node), text, advice);
+    found[finding].set_severity(Severity::Error);
 }
 
 /// Whether `swarm upgrade` has announced that it is restarting the node's swarmd.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_manager::encryption::is_masqueraded;
+use swarm_manager::reachability::is_masqueraded;
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::network::tunnel_port;
 use swarm_proto::v1::{Hop, HopKind, HopState};

@@ -5,9 +5,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager::certificates::{self, Host, secret_named};
-use swarm_manager::orchestrator::view::is_lost;
-use swarm_proto::level;
-use swarm_proto::routes::withheld_hosts;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Node, Service, Severity};
 use swarm_store::State;
@@ -41,7 +38,6 @@ pub(super) fn check(view: &View<'_>, facts: &Facts, found: &mut Findings) {
         }
     }
     missing_certificates(view, &all, found);
-    older_nodes(view.state, &all, found);
 }
 
 /// Adds a service's finding, or adds `text` to the one that another of its routes has caused.
@@ -211,23 +207,6 @@ fn missing_certificates(view: &View<'_>, all: &[RouteHealth<'_>], found: &mut Fi
                 "take these steps: (1) check that the node reaches a manager with a quorum: `ssh root@{host} swarm info`; (2) look for \"certificate\" in `ssh root@{host} journalctl -u swarmd`; (3) run `ssh root@{host} systemctl restart swarmd`"
             );
             not_served(node, &routes, why, &advice, found);
-        }
-    }
-}
-
-/// Reports the nodes that get no route of some host names, because they would ignore its options.
-fn older_nodes(state: &State, all: &[RouteHealth<'_>], found: &mut Findings) {
-    let withheld = withheld_hosts(all.iter().map(|it| it.route));
-    let routes = all.iter().filter(|it| withheld.contains(&*it.route.host));
-    let routes: Vec<_> = routes.collect();
-    let is_older = |node: &Node| node.description.is_some() && node.feature_level() < level::SITES;
-    for node in state.nodes() {
-        if !routes.is_empty() && !is_lost(node) && is_older(node) {
-            let why = "its swarmd is too old for the options of these routes";
-            let advice = "run `swarm upgrade`; until then, send no visitors to this node";
-            let finding = not_served(node, &routes, why, advice, found);
-            // It may not be meant to serve routes at all, and cannot say so.
-            found[finding].set_severity(Severity::Warning);
         }
     }
 }

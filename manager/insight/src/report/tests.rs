@@ -255,7 +255,7 @@ fn a_node_of_the_first_release_is_reported_as_older() {
     ]);
     let state = State::default().apply(1, &made).unwrap().state;
     let found = report(&View::new(&state, crate::testing::NOW), &Facts::default()).findings;
-    let older = found.iter().filter(|one| one.text.contains("older swarmd"));
+    let older = found.iter().filter(|one| one.text.contains("too old"));
     let older: Vec<&str> = older.map(|one| one.subject.as_str()).collect();
     assert_eq!(older, ["node first"]);
 }

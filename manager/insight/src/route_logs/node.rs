@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryFutureExt as _, stream};
 use swarm_manager::orchestrator::view::is_lost;
-use swarm_proto::cause::is_unknown_method;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::traffic::LOG_TAIL_MAX;
 use swarm_proto::v1::{RouteLogLine, RouteLogsRequest, RouteLogsResponse};
@@ -151,7 +150,7 @@ impl NodeLog {
             return Err("the node is down".to_owned());
         }
         let opened = access.route_logs(&self.node_id, request).await;
-        self.messages = Some(opened.map_err(|status| cause(&status))?);
+        self.messages = Some(opened.map_err(|status| status.message().to_owned())?);
         Ok(())
     }
 
@@ -163,7 +162,7 @@ impl NodeLog {
         };
         let mut message = next
             .ok_or("its swarmd has stopped")?
-            .map_err(|it| cause(&it))?;
+            .map_err(|it| it.message().to_owned())?;
         let hostname = self.hostname();
         for line in &mut message.lines {
             line.node.clone_from(&hostname);
@@ -184,13 +183,5 @@ impl NodeLog {
             .state()
             .hostname_of(&self.node_id)
             .to_owned()
-    }
-}
-
-fn cause(status: &Status) -> String {
-    if is_unknown_method(status) {
-        "its swarmd is too old".to_owned()
-    } else {
-        status.message().to_owned()
     }
 }

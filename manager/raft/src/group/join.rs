@@ -10,11 +10,12 @@ use swarm_identity::PeerIdentity;
 use swarm_identity::identity::trust;
 use swarm_proto::NodeId;
 use swarm_proto::actions::update;
+use swarm_proto::level::{LEVEL, PREVIOUS};
 use swarm_proto::v1::{
     JoinRequest, JoinResponse, ManagerStatus, Node, NodeRole, StoreAction, Transaction, object,
 };
 use swarm_store::{Member, MembershipError};
-use tonic::Status;
+use tonic::{Request, Status};
 
 use super::responses::{LocalError, allocation, expelled, is_permanent, peer_of, refused};
 use super::{Group, Retries};
@@ -22,12 +23,23 @@ use crate::timing::JOIN_MAX;
 use crate::transport::{EXPELLED, Lane, Pool, leader_hint};
 use crate::types::Command;
 
+/// The gRPC metadata key with the feature level of a manager that joins.
+const LEVEL_KEY: &str = "swarm-feature-level";
+
+/// Returns the caller's feature level. The previous release does not send it.
+pub(crate) fn level_of<T>(request: &Request<T>) -> u32 {
+    let sent = request.metadata().get(LEVEL_KEY);
+    sent.and_then(|it| it.to_str().ok()?.parse().ok())
+        .unwrap_or(PREVIOUS)
+}
+
 impl Group {
     /// Handles a join request on the leader. Existing members also send join requests, to check
     /// that they still belong to the group.
     pub(crate) async fn admit(
         self: &Arc<Self>,
         caller: &PeerIdentity,
+        level: u32,
         request: JoinRequest,
     ) -> Result<JoinResponse, Status> {
         let node_id = &caller.node_id;
@@ -56,6 +68,12 @@ impl Group {
         if state.effective_role(node_id, caller.role, caller.as_of) != Some(NodeRole::Manager) {
             return Err(Status::permission_denied(format!(
                 "the certificate of node {node_id} was issued before it became a manager; it must be renewed first"
+            )));
+        }
+        // It would stop at the first entry, perhaps as a voter.
+        if level < state.feature_level() {
+            return Err(Status::permission_denied(format!(
+                "node {node_id} runs an older release than the cluster, so it cannot be a manager: upgrade its swarmd, and join again"
             )));
         }
         self.prepare_move(&node, &request).await?;
@@ -315,6 +333,8 @@ pub(crate) async fn join_at(
     request: JoinRequest,
     within: Duration,
 ) -> Result<JoinResponse, Status> {
+    let mut request = Request::new(request);
+    request.metadata_mut().insert(LEVEL_KEY, LEVEL.into());
     let call = async { pool.client(addr, Lane::Requests)?.join(request).await };
     tokio::time::timeout(within, call)
         .await

@@ -8,7 +8,6 @@ use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResponse;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::TRANSACTION_MAX;
-use swarm_proto::level;
 use swarm_proto::v1::{ProposeRequest, Transaction};
 use swarm_store::ProposeError;
 use tonic::{Code, Status};
@@ -95,10 +94,7 @@ impl Group {
         only_term: Option<u64>,
     ) -> Result<u64, ProposeError> {
         transaction.proposal = rand::random();
-        level::omit_unsupported_details(&mut transaction, || self.store.state().feature_level());
-        transaction.level = level::to_apply(&transaction);
-        let allowed = self.store.state().allows(transaction.level);
-        allowed.map_err(ProposeError::TooNew)?;
+        transaction.level = self.level_for(&transaction).await?;
         let command = Command::new(&transaction);
         if command.size() > TRANSACTION_MAX {
             return Err(ProposeError::TooLarge {
@@ -149,6 +145,21 @@ impl Group {
             }
             if retries.is_expired() {
                 return Err(ProposeError::NoLeader(reason));
+            }
+            if !self.pause(retries.next_wait()).await {
+                return Err(ProposeError::Stopping);
+            }
+        }
+    }
+
+    /// Returns the transaction's feature level. Managers that were upgraded while they were stopped
+    /// count as too old until they have registered, so this waits for them.
+    async fn level_for(&self, transaction: &Transaction) -> Result<u32, ProposeError> {
+        let mut retries = Retries::new(LEADERLESS_MAX);
+        loop {
+            let level = self.store.state().level_for(transaction);
+            if level.is_ok() || retries.is_expired() {
+                return level.map_err(ProposeError::TooNew);
             }
             if !self.pause(retries.next_wait()).await {
                 return Err(ProposeError::Stopping);

@@ -15,6 +15,8 @@ use swarm_identity::net::{Acceptor, BoxStream, Net, Tcp};
 use swarm_identity::{
     AuthorizeLayer, DataKey, Identity, KeyMaterial, Listener, NewKey, PeerIdentity, RootCa,
 };
+use swarm_proto::v1::survivor_server::{Survivor, SurvivorServer};
+use swarm_proto::v1::{Holdings, Nothing, Replica};
 use swarm_proto::v1::{Node, NodeRole, Transaction};
 use swarm_raft::{RaftConfig, RaftNode, StartError};
 use swarm_store::Consensus;
@@ -23,6 +25,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, Sleep};
+use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
 /// Timeout of every wait in these tests.
@@ -339,6 +342,7 @@ impl Host {
             };
             let server = swarm_identity::grpc_server()
                 .layer(AuthorizeLayer::with_check(Arc::new(role)))
+                .add_service(SurvivorServer::new(FirstEpoch))
                 .add_service(node.service());
             tokio::spawn(server.serve_with_incoming(listener.incoming()));
             Ok(node)
@@ -496,4 +500,17 @@ pub(crate) async fn demote(leading: &RaftNode, id: &str, raft_id: u64) {
         .propose(transaction([update(demoted)]))
         .await
         .unwrap();
+}
+
+/// Answers as the daemon of a cluster that has never been recovered.
+struct FirstEpoch;
+
+impl Survivor for FirstEpoch {
+    async fn get_replica(&self, _: Request<Nothing>) -> Result<Response<Replica>, Status> {
+        Ok(Response::new(Replica::default()))
+    }
+
+    async fn hand_over(&self, _: Request<Holdings>) -> Result<Response<Nothing>, Status> {
+        Err(Status::failed_precondition("no recovery is in progress"))
+    }
 }

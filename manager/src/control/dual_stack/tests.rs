@@ -1,7 +1,6 @@
 //! Tests of `dual_stack.rs`, through the Control API.
 
 use swarm_proto::v1::{EndpointSpec, RollbackServiceRequest, UpdateServiceRequest};
-use swarm_store::testing::{create, node};
 
 use super::super::testing::{Fixture, service_spec};
 use super::*;
@@ -91,7 +90,10 @@ async fn the_label_opts_in_and_out_and_keeps_allocated_numbers() {
     first.annotations.get_or_insert_default().name = "first".to_owned();
     let first = fixture.create_service(first).await.unwrap();
     let mut web = from_earlier_release(&fixture, &[(0, "")]).await;
-    let request = swarm_proto::v1::RemoveServiceRequest { r#ref: first.id };
+    let request = swarm_proto::v1::RemoveServiceRequest {
+        r#ref: first.id,
+        version: 0,
+    };
     fixture.control.remove_service(request).await.unwrap();
     for (label, expected) in [(Some("true"), true), (None, true), (Some("false"), false)] {
         web = update(&fixture, &web, spec(&[(0, "")], label)).await;
@@ -115,29 +117,6 @@ async fn the_ipv4_wildcard_matches_an_existing_ipv4_only_port() {
     let web = from_earlier_release(&fixture, &[(80, "")]).await;
     let again = update(&fixture, &web, spec(&[(80, "0.0.0.0")], None)).await;
     assert_eq!(again.spec, web.spec);
-}
-
-#[tokio::test]
-async fn an_older_agent_does_not_prevent_dual_stack_ports() {
-    let fixture = Fixture::new();
-    let mut old = node("n1", "192.0.2.1");
-    old.description.get_or_insert_default().feature_level = DUAL_STACK - 1;
-    fixture.write([create(old)]);
-    let web = fixture.create_service(spec(&[(80, ""), (81, "0.0.0.0")], None));
-    let web = web.await.unwrap();
-    assert_eq!(flags(&web), [true, false]);
-    assert_eq!(ports(&web)[1].address, "");
-}
-
-#[test]
-fn no_port_is_dual_stack_while_a_manager_is_older() {
-    let mut port = PortConfig::default();
-    let support = Support {
-        managers: false,
-        agents: false,
-    };
-    assign_port(&mut port, &[], Some(true), support);
-    assert!(!port.dual_stack);
 }
 
 #[tokio::test]

@@ -16,22 +16,22 @@ const SLOT: &str = "#";
 /// The privileges and objects that a service's tasks can access under a spec. These are what a user
 /// must be authorized for.
 #[derive(Debug, Default)]
-pub(super) struct Effects<'a> {
+pub(crate) struct Effects<'a> {
     /// The first setting that gives the service control over a node or the nodes' LAN, and the path
     /// of its field in the spec.
-    pub(super) privilege: Option<(String, &'static str)>,
+    pub(crate) privilege: Option<(String, &'static str)>,
     /// The service's log driver, if it makes the node send the logs to a network address.
-    pub(super) remote_log: Option<&'a LogDriver>,
+    pub(crate) remote_log: Option<&'a LogDriver>,
     /// The IDs of the service's networks.
     pub(super) networks: Vec<&'a str>,
     /// The IDs of the service's secrets and configs.
-    pub(super) files: Vec<(ObjectKind, &'a str)>,
+    pub(crate) files: Vec<(ObjectKind, &'a str)>,
     pub(super) volumes: Vec<NamedVolume<'a>>,
 }
 
 impl<'a> Effects<'a> {
     /// Computes what the tasks of the service `service_id` could access under `spec`.
-    pub(super) fn of(state: &State, service_id: &str, spec: Option<&'a ServiceSpec>) -> Self {
+    pub(crate) fn of(state: &State, service_id: &str, spec: Option<&'a ServiceSpec>) -> Self {
         let Some((spec, task)) = spec.and_then(|spec| Some((spec, spec.task.as_deref()?))) else {
             return Self::default();
         };

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_identity::Principal;
 use swarm_identity::principal::Permission;
 use swarm_proto::actions::update;
-use swarm_proto::level::OWNERSHIP;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{MountGrant, Object, Rights, Service, ServiceSpec, StoreAction};
@@ -31,9 +30,6 @@ pub(in crate::control) fn record(
     is_undo: bool,
 ) {
     let is_admin = principal.has(Permission::Admin);
-    if !is_admin && state.feature_level() < OWNERSHIP {
-        return;
-    }
     let mut fed = if is_admin {
         BTreeMap::new()
     } else {

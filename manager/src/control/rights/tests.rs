@@ -2,10 +2,9 @@
 
 use swarm_proto::v1::{
     ContainerSpec, CreateFileRequest, CreateServiceRequest, FailureAction, FileReference, FileSpec,
-    LogDriver, Mount, MountType, NetworkAttachmentConfig, NodeDescription, NodeRole, PersonRole,
-    RemoveNetworkRequest, ReplicatedJob, RollbackServiceRequest, ServiceMode, UpdateConfig,
-    UpdateFileRequest, UpdateServiceRequest, UsageReport, VolumeAccess, VolumeOwner,
-    VolumeOwnership, service_mode,
+    LogDriver, Mount, MountType, NetworkAttachmentConfig, PersonRole, RemoveNetworkRequest,
+    ReplicatedJob, RollbackServiceRequest, ServiceMode, UpdateConfig, UpdateFileRequest,
+    UpdateServiceRequest, UsageReport, VolumeAccess, VolumeOwner, VolumeOwnership, service_mode,
 };
 use swarm_store::Consensus as _;
 use swarm_store::testing::{create, network, node, remove};
@@ -366,31 +365,6 @@ async fn a_new_file_grants_the_volumes_of_a_job() {
 }
 
 #[tokio::test]
-async fn nothing_new_is_written_while_a_manager_has_level_7() {
-    let fixture = Fixture::new();
-    let mut old = node("n1", "192.0.2.1");
-    old.set_role(NodeRole::Manager);
-    old.description = Some(NodeDescription {
-        feature_level: 7,
-        ..NodeDescription::default()
-    });
-    fixture.write([create(old)]);
-    let shop = deployer(&fixture, "shop");
-    make(&shop, spec("shop", "web", &["shop_data"]))
-        .await
-        .unwrap();
-    assert_eq!(grants(&shop, "web"), []);
-    let report = UsageReport {
-        node_id: "n1".to_owned(),
-        restricted_volumes: [("nfs".to_owned(), VolumeOwnership::default())].into(),
-        ..UsageReport::default()
-    };
-    fixture.control.store_usage(report).await.unwrap();
-    let state = fixture.consensus.store().state();
-    assert!(state.node("n1").unwrap().restricted_volumes.is_empty());
-}
-
-#[tokio::test]
 async fn a_team_cannot_take_the_names_of_another_stack() {
     let fixture = Fixture::new();
     let (shop, eu) = (deployer(&fixture, "shop"), deployer(&fixture, "shop_eu"));
@@ -426,34 +400,6 @@ async fn a_team_cannot_take_the_names_of_another_stack() {
 }
 
 #[tokio::test]
-async fn a_new_volume_is_refused_while_the_service_runs_on_a_level_7_worker() {
-    a_new_volume_is_refused_on_a_worker_of_level(7).await;
-}
-
-#[tokio::test]
-async fn a_new_volume_is_refused_while_the_service_runs_on_a_worker_of_the_first_release() {
-    a_new_volume_is_refused_on_a_worker_of_level(0).await;
-}
-
-async fn a_new_volume_is_refused_on_a_worker_of_level(level: u32) {
-    let fixture = Fixture::new();
-    let (root, shop) = (admin(&fixture), deployer(&fixture, "shop"));
-    let mut old = node("n1", "192.0.2.1");
-    let description = old.description.get_or_insert_default();
-    description.feature_level = level;
-    description.engine_version = "0.1.0".to_owned();
-    let db = make(&root, spec("shop", "db", &["shop_data"]))
-        .await
-        .unwrap();
-    let mut task = swarm_store::testing::task("t1", &db.id, &[]);
-    task.node_id = "n1".to_owned();
-    fixture.write([create(old), create(task)]);
-    change(&shop, "db", new_image).await.unwrap();
-    let more = |own: &mut ServiceSpec| *own = spec("shop", "db", &["shop_data", "shop_logs"]);
-    denied(change(&shop, "db", more).await, "upgrade its swarmd");
-}
-
-#[tokio::test]
 async fn an_image_is_restricted_if_a_user_with_limits_chose_it() {
     let fixture = Fixture::new();
     let (root, dan) = (admin(&fixture), deployer(&fixture, "shop"));
@@ -477,26 +423,6 @@ async fn an_image_is_restricted_if_a_user_with_limits_chose_it() {
     assert!(is_restricted(change(&dan, "shop_web", new_image).await));
     assert!(!is_restricted(roll_back(&dan, "shop_web").await));
     assert!(is_restricted(roll_back(&root, "shop_web").await));
-}
-
-#[tokio::test]
-async fn a_service_with_pull_rules_is_created_while_a_manager_is_older() {
-    let fixture = Fixture::new();
-    let mut older = node("m", "192.0.2.1");
-    older.set_role(NodeRole::Manager);
-    older.description.get_or_insert_default().feature_level = swarm_proto::level::PULL_POLICY - 1;
-    fixture.write([create(older)]);
-    let mut web = spec("shop", "shop_web", &[]);
-    container(&mut web).set_pull_policy(swarm_proto::v1::PullPolicy::Never);
-    let request = CreateServiceRequest { spec: Some(web) };
-    let response = deployer(&fixture, "shop")
-        .create_service(request)
-        .await
-        .unwrap();
-    assert!(response.warnings[0].starts_with("the pull policy is ignored"));
-    let mut stored = response.service.unwrap().spec.unwrap();
-    let stored = container(&mut stored);
-    assert_eq!((stored.pull_policy, stored.image_restricted), (0, false));
 }
 
 #[tokio::test]

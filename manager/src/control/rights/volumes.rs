@@ -6,10 +6,9 @@
 
 use std::cell::OnceCell;
 
-use swarm_proto::level::OWNERSHIP;
 use swarm_proto::v1::{MountGrant, Rights, Service};
 use swarm_proto::volumes::assign_command;
-use swarm_store::{State, is_older_than};
+use swarm_store::State;
 
 use super::effects::{Effects, NamedVolume};
 use super::names::Names;
@@ -68,14 +67,6 @@ impl<'a> Volumes<'a> {
                 is_assigned = true;
             }
         }
-        if let Some(node) = old.and_then(|old| self.older_node_of(old))
-            && !self.grant_is_inherited(old, volume, kept)
-        {
-            return Err(format!(
-                "node {node} has tasks of the service and cannot check who owns volume {}: upgrade its swarmd first",
-                volume.name
-            ));
-        }
         if kept || is_assigned {
             return Ok(());
         }
@@ -105,18 +96,6 @@ impl<'a> Volumes<'a> {
         kept: bool,
     ) -> bool {
         !volume.follows_labels() && (kept || self.is_inherited(old, volume))
-    }
-
-    /// Returns the hostname of a node that may have the service's data, but whose swarmd is too old
-    /// to check volume ownership.
-    fn older_node_of(&self, service: &Service) -> Option<&'a str> {
-        let state = self.state;
-        let nodes = state
-            .tasks_of_service(&service.id)
-            .filter_map(|task| state.node(&task.node_id)?.description.as_ref());
-        let older = nodes.filter(|node| is_older_than(node, OWNERSHIP));
-        let hostname = older.map(|node| node.hostname.as_str()).min();
-        hostname.filter(|_| state.feature_level() >= OWNERSHIP)
     }
 
     /// Whether one of the user's services already has this volume because an admin mounted it, or

@@ -1,6 +1,5 @@
 //! The options of routes and the trusted proxies, through the Control API.
 
-use swarm_proto::level::SITES;
 use swarm_proto::metadata;
 use swarm_proto::v1::{
     Annotations, ClusterSpec, CreateFileRequest, CreateServiceRequest, FileSpec, ForwardAuth,
@@ -8,7 +7,6 @@ use swarm_proto::v1::{
     UpdateClusterRequest, UpdateFileRequest, UpdateServiceRequest,
 };
 use swarm_store::Consensus as _;
-use swarm_store::testing::{create, node};
 use tonic::Status;
 
 use crate::assets;
@@ -86,6 +84,7 @@ async fn an_authentication_service_needs_a_route_to_its_port() {
     fixture.create_service(web(80)).await.unwrap();
     let request = RemoveServiceRequest {
         r#ref: "sso".to_owned(),
+        version: 0,
     };
     let removed = fixture.control.remove_service(request).await.unwrap();
     assert!(metadata::warnings(&removed)[0].contains("a.example of service web"));
@@ -119,22 +118,13 @@ async fn a_wildcard_needs_a_secret_unless_trusted_proxies_terminate_tls() {
 }
 
 #[tokio::test]
-async fn an_older_node_and_a_dropped_rule_give_warnings() {
+async fn a_dropped_rule_gives_a_warning() {
     let fixture = Fixture::new();
-    let mut old = node("old", "10.0.0.1");
-    old.description.get_or_insert_default().feature_level = SITES - 1;
-    fixture.write([create(old)]);
     let spec = Some(routed("web", "a.example", |it| it.allow.push("::1".into())));
     let created = fixture
         .control
         .create_service(CreateServiceRequest { spec });
     let created = created.await.unwrap();
-    assert!(
-        created
-            .warnings
-            .iter()
-            .any(|it| it.contains("serves no route of a.example"))
-    );
     let web = created.service.unwrap();
     let request = UpdateServiceRequest {
         replace_route_options: true,
@@ -148,27 +138,23 @@ async fn an_older_node_and_a_dropped_rule_give_warnings() {
         warnings.contains("no longer protected by allow"),
         "{warnings}"
     );
-    assert!(!warnings.contains("serves no route"), "{warnings}");
 }
 
 #[tokio::test]
 async fn a_client_that_knows_no_options_removes_none() {
     let fixture = Fixture::new();
     let guarded = routed("web", "a.example", |it| it.allow = vec!["10.0.0.1".into()]);
-    let mut service = fixture.create_service(guarded).await.unwrap();
-    for replace_route_options in [false, true] {
-        let request = UpdateServiceRequest {
+    let service = fixture.create_service(guarded).await.unwrap();
+    let update = |replace_route_options| {
+        fixture.control.update_service(UpdateServiceRequest {
             service_id: service.id.clone(),
             version: service.version(),
             spec: Some(routed("web", "a.example", |it| it.max_body = 1)),
             replace_route_options,
-        };
-        let updated = fixture.control.update_service(request).await;
-        service = updated.unwrap().into_inner();
-        let route = &service.spec.as_ref().unwrap().routes()[0];
-        assert_eq!(
-            (route.allow.is_empty(), route.max_body),
-            (replace_route_options, 1)
-        );
-    }
+        })
+    };
+    let refusal = update(false).await.unwrap_err();
+    assert!(refusal.message().contains("may be too old"), "{refusal}");
+    let updated = update(true).await.unwrap().into_inner();
+    assert!(updated.spec.unwrap().routes()[0].allow.is_empty());
 }

@@ -319,6 +319,7 @@ async fn a_service_that_is_missing_is_named() {
         .control
         .remove_service(RemoveServiceRequest {
             r#ref: "missing".to_owned(),
+            version: 0,
         })
         .await
         .unwrap_err();
@@ -331,6 +332,7 @@ async fn a_service_that_is_missing_is_named() {
         .control
         .remove_service(RemoveServiceRequest {
             r#ref: "web".to_owned(),
+            version: 0,
         })
         .await
         .unwrap();

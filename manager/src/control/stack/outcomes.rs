@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_identity::Principal;
-use swarm_proto::level::{DEPLOYMENTS, SERVING};
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     ClientCertificate, DeploymentOutcome, GetStackHistoryRequest, Rollout, StackDeployment,
@@ -34,7 +33,7 @@ impl Control {
             rights: Some(self.rights()),
             has_certificate: remote
                 .is_some_and(|user| certificate(state, &user.author.name).is_some()),
-            keeps_secrets: state.feature_level() >= SERVING,
+            keeps_secrets: true,
             ..options
         }
     }
@@ -127,7 +126,7 @@ impl Control {
         let deployments = revisions.chunk_by(|a, b| a.number == b.number);
         Ok(StackHistory {
             deployments: deployments.filter_map(|parts| shown(parts, now)).collect(),
-            records_outcomes: state.feature_level() >= DEPLOYMENTS,
+            records_outcomes: true,
         })
     }
 

@@ -2,6 +2,7 @@
 //! the state.
 
 mod addresses;
+mod confirmation;
 mod files;
 pub(super) mod history;
 mod networks;
@@ -17,22 +18,23 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use swarm_proto::metadata::{with_field, with_object};
 use swarm_proto::names::is_stack_name;
+use swarm_proto::rollout;
 use swarm_proto::time::{span, timestamp};
 use swarm_proto::v1::DeploymentOutcome::{Failed, Running, Superseded};
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
     Annotations, DeployedService, FileSpec, MountGrant, NetworkSpec, ObjectKind, Rights, Rollout,
-    Service, ServiceSpec, StackAction, StackChange, StackPlan, StackStep, StoreAction, Transaction,
+    Service, ServiceSpec, StackAction, StackChange, StackObject, StackPlan, StackStep, StoreAction,
+    Transaction,
 };
-use swarm_proto::{level, rollout};
 use swarm_store::{ProposeError, State};
 use tonic::Status;
 
 use self::rollback::Rollback;
 use super::super::references::Budget;
 use super::super::routes::{Needs, unprotected};
-use super::super::{error, ignored, rights, validate};
+use super::super::{error, ignored, rights, validate, viewer};
 use crate::deployments::services::deployed;
 use crate::routing::Routing;
 use crate::scheduler::volume_affinity::sharers::warnings::of_deployment;
@@ -46,6 +48,8 @@ pub(super) struct DesiredStack {
     pub(super) stack: String,
     /// Whether to remove the stack's objects that are not listed here.
     prune: bool,
+    /// The objects of profiles that are not enabled. They stay as they are.
+    disabled: Vec<StackObject>,
     pub(super) dry_run: bool,
     /// The rights of the user who deploys the stack.
     pub(super) rights: Rights,
@@ -77,6 +81,9 @@ pub(super) struct Plan {
     at: Timestamp,
     steps: Vec<StackStep>,
     pub warnings: Vec<String>,
+    /// As in [`StackPlan`].
+    undoes: u64,
+    fingerprint: String,
 }
 
 impl DesiredStack {
@@ -85,6 +92,7 @@ impl DesiredStack {
             Part::Head(head) => {
                 self.stack = head.name;
                 self.prune = head.prune;
+                self.disabled = head.disabled;
                 self.dry_run = head.dry_run;
                 self.options.timeout = head.timeout;
                 self.options.rollback_on_failure = head.rollback_on_failure;
@@ -113,6 +121,7 @@ impl DesiredStack {
             )));
         }
         for spec in &self.services {
+            viewer::check_placeholders(None, spec)?;
             let checked = validate::service_spec(spec).map_err(error::invalid);
             checked.map_err(|status| of_service(spec.name(), status))?;
         }
@@ -196,40 +205,26 @@ impl DesiredStack {
             .filter_map(|spec| after.service_by_name(spec.name()));
         planned.services = services.map(|service| deployed(&after, service)).collect();
         if self.rollback.is_none() {
-            self.prepare_rollback(state, now, &mut planned.changes)?;
+            self.prepare_rollback(state, now, &mut planned.changes);
         }
         Ok(planned)
     }
 
     /// Completes the undo records of this deployment, which `state` precedes.
-    fn prepare_rollback(
-        &self,
-        state: &State,
-        now: Duration,
-        changes: &mut Vec<StackChange>,
-    ) -> Result<(), Status> {
+    fn prepare_rollback(&self, state: &State, now: Duration, changes: &mut Vec<StackChange>) {
         if self.options.rollback_on_failure {
-            state
-                .allows(level::DEPLOYMENTS)
-                .map_err(Status::failed_precondition)?;
             let unsuccessful = [Running, Failed, Superseded];
             predecessors::take_over(state, &self.stack, &unsuccessful, now, changes);
         } else if !changes.is_empty() {
             // A command goes back one step, unless that is known to have failed.
             predecessors::take_over(state, &self.stack, &[Failed], now, changes);
         }
-        let level = state.feature_level();
-        if level >= level::DEPLOYMENTS {
-            // The removal of a stack deletes the data of its secrets at once.
-            let keeps_secrets = self.options.rollback_on_failure
-                || (level >= level::SERVING && !self.services.is_empty());
-            for change in changes {
-                rollback::prepare(state, change, keeps_secrets);
-                change.found_unconverged =
-                    level >= level::SERVING && predecessors::finds_unconverged(state, change, now);
-            }
+        // The removal of a stack deletes the data of its secrets at once.
+        let keeps_secrets = self.options.rollback_on_failure || !self.services.is_empty();
+        for change in changes {
+            rollback::prepare(state, change, keeps_secrets);
+            change.found_unconverged = predecessors::finds_unconverged(state, change, now);
         }
-        Ok(())
     }
 
     /// Whether to remove an object of the stack. An object missing from the Compose file is kept
@@ -245,7 +240,13 @@ impl DesiredStack {
                 .any(|(of, spec)| *of == kind && spec.name() == name),
         };
         let asked = (kind.word().to_owned(), name.to_owned());
-        !is_wanted && (self.prune || self.gone.contains(&asked))
+        !is_wanted && !self.is_disabled(kind, name) && (self.prune || self.gone.contains(&asked))
+    }
+
+    fn is_disabled(&self, kind: ObjectKind, name: &str) -> bool {
+        self.disabled
+            .iter()
+            .any(|it| it.kind() == kind && it.name == name)
     }
 }
 
@@ -394,6 +395,8 @@ impl Plan {
             awaited,
             at: Some(self.at),
             warnings: self.warnings,
+            undoes: self.undoes,
+            fingerprint: self.fingerprint,
         }
     }
 }

@@ -3,7 +3,7 @@
 use swarm_proto::metadata::{FIELD, OBJECT, OBJECT_KIND, values};
 use swarm_proto::v1::{
     Annotations, FileReference, FileSpec, IpamOptions, IpamPool, NetworkAttachmentConfig,
-    NetworkSpec, Secret, ServiceSpec, StackAction, StackHead,
+    NetworkSpec, Secret, Service, ServiceSpec, StackAction, StackHead, UpdateStatus,
 };
 use swarm_store::Consensus as _;
 
@@ -83,6 +83,88 @@ fn image(fixture: &Fixture, name: &str) -> Option<String> {
     let state = fixture.consensus.store().state();
     let spec = state.service_by_name(name)?.spec.clone()?;
     Some(spec.task.as_ref()?.container.as_ref()?.image.clone())
+}
+
+async fn release(fixture: &Fixture, image: &str) {
+    let parts = vec![
+        head(true),
+        network("shop_default"),
+        secret("shop_password", "hunter2"),
+        Part::Service(service("shop_web", image)),
+    ];
+    deploy(fixture, parts).await.unwrap();
+}
+
+/// Returns the request that confirms the present plan of an undo.
+async fn confirmation(fixture: &Fixture) -> UndoStackRequest {
+    let request = UndoStackRequest {
+        name: "shop".to_owned(),
+        ..UndoStackRequest::default()
+    };
+    let preview = UndoStackRequest {
+        dry_run: true,
+        ..request.clone()
+    };
+    let plan = fixture.control.undo_stack(preview).await.unwrap();
+    UndoStackRequest {
+        confirmed: plan.fingerprint,
+        ..request
+    }
+}
+
+async fn assert_outdated(fixture: &Fixture, request: UndoStackRequest) {
+    let before = fixture.consensus.store().state().index();
+    let error = fixture.control.undo_stack(request).await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    assert!(
+        error.message().starts_with("stack shop has changed"),
+        "{error}"
+    );
+    assert_eq!(fixture.consensus.store().state().index(), before);
+}
+
+#[tokio::test]
+async fn a_confirmed_undo_is_applied_once() {
+    let fixture = Fixture::new();
+    release(&fixture, "nginx:1").await;
+    release(&fixture, "nginx:2").await;
+    let request = confirmation(&fixture).await;
+    let undo = || fixture.control.undo_stack(request.clone());
+    let (first, second) = tokio::join!(undo(), undo());
+    assert_ne!(first.is_ok(), second.is_ok());
+    assert_eq!(first.or(second).unwrap().undoes, 2);
+    assert_outdated(&fixture, request).await;
+    assert_eq!(image(&fixture, "shop_web").unwrap(), "nginx:1");
+}
+
+#[tokio::test]
+async fn a_confirmed_undo_does_not_revert_a_later_deployment() {
+    let fixture = Fixture::new();
+    release(&fixture, "nginx:1").await;
+    release(&fixture, "nginx:2").await;
+    let request = confirmation(&fixture).await;
+    release(&fixture, "nginx:3").await;
+    assert_outdated(&fixture, request).await;
+}
+
+#[tokio::test]
+async fn a_confirmed_undo_depends_on_the_spec_of_a_service_and_not_on_its_status() {
+    let fixture = Fixture::new();
+    release(&fixture, "nginx:1").await;
+    let edit = |change: fn(&mut Service)| {
+        let state = fixture.consensus.store().state();
+        let mut web = Service::clone(state.service_by_name("shop_web").unwrap());
+        change(&mut web);
+        fixture.write([swarm_proto::actions::update(web)]);
+    };
+    let request = confirmation(&fixture).await;
+    edit(|web| web.spec.as_mut().unwrap().replicate(7, None));
+    assert_outdated(&fixture, request).await;
+
+    let request = confirmation(&fixture).await;
+    edit(|web| web.update_status = Some(UpdateStatus::default()));
+    fixture.control.undo_stack(request).await.unwrap();
+    assert_eq!(image(&fixture, "shop_web"), None);
 }
 
 #[tokio::test]

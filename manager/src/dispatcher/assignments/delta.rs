@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use swarm_proto::network::RELAY_TABLE;
 use swarm_proto::v1::assignment_change::Change as Kind;
 use swarm_proto::v1::{AssignmentChange, EndpointKey, ServiceKey, Task};
 use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_store::{Change, State};
 
 use super::encode::CommonChanges;
-use super::rows::{Withheld, endpoint_at, service_at, tables_of_node};
+use super::rows::{endpoint_at, relay_network, service_at, tables_of_node};
 use super::touched::{Row, Rows, TaskChange, TaskChanges, Touched};
 use super::{change, is_assigned};
 
@@ -138,15 +139,18 @@ pub(super) fn table_changes(
     network: &NetworkId,
     rows: &BTreeSet<Row>,
 ) -> Vec<AssignmentChange> {
-    let withheld = (Withheld::of(prior), Withheld::of(next));
     let changed = rows.iter().filter_map(|row| match row {
+        Row::Network if network.as_str() == RELAY_TABLE => {
+            let after = relay_network(next);
+            (relay_network(prior) != after).then_some(Kind::Network(after))
+        }
         Row::Network => {
             let (before, after) = (prior.network(network)?, next.network(network)?);
             (before != after).then(|| Kind::Network((**after).clone()))
         }
         Row::Service(id) => row_change(
-            service_at(prior, &withheld.0, network, id),
-            service_at(next, &withheld.1, network, id),
+            service_at(prior, network, id),
+            service_at(next, network, id),
             Kind::Service,
             || {
                 Kind::RemoveService(ServiceKey {

@@ -106,7 +106,9 @@ impl NodeAssignments {
         let tasks = tasks.filter(|task| is_assigned(task));
         Advance {
             shared: self.networks().map(|id| tables.of(state, id)).collect(),
-            own: tasks.map(|task| assignment(task)).collect(),
+            own: tasks
+                .map(|task| change(Kind::Task(Task::clone(task))))
+                .collect(),
             ..Advance::default()
         }
     }
@@ -150,7 +152,7 @@ impl NodeAssignments {
                 .for_each(|network| self.leave(&network));
             match (old, new) {
                 (Some(old), Some(new)) if same_work(old, new) => {}
-                (_, Some(new)) => own.push(assignment(new)),
+                (_, Some(new)) => own.push(change(Kind::Task(Task::clone(new)))),
                 (Some(old), None) => own.push(change(Kind::RemoveTask(old.id.clone()))),
                 (None, None) => {}
             }
@@ -186,15 +188,6 @@ impl NodeAssignments {
         advance.own = own;
         advance
     }
-}
-
-/// Assigns a task without its redirects: an older agent would wait for it to listen on their port 0.
-fn assignment(task: &Task) -> AssignmentChange {
-    let mut task = task.clone();
-    if let Some(endpoint) = &mut task.endpoint {
-        endpoint.routes.retain(|route| route.task_port().is_some());
-    }
-    change(Kind::Task(task))
 }
 
 /// Whether two versions of a task are equivalent for its agent. Ignores the object version, which

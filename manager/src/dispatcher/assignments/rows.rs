@@ -1,31 +1,25 @@
 //! Builds the endpoint and service rows of a network's table from the state.
 
-use std::cell::OnceCell;
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use swarm_proto::NetworkId;
 use swarm_proto::network::{
     Driver, INGRESS_IPV6, RELAY_TABLE, TUNNEL_ENDPOINT, embed, is_ipv6, mesh_addr, without_prefix,
 };
-use swarm_proto::routes::withheld_hosts;
 use swarm_proto::task_model::{self, Share, is_wanted};
 use swarm_proto::v1::assignment_change::Change as Kind;
 use swarm_proto::v1::{
-    AssignmentChange, Endpoint, EndpointEntry, Network, Node, NodeRole, Peer, PortConfig,
-    PublishMode, RelayRank, Route, Service, ServiceEntry, Task, TaskState,
+    AssignmentChange, EncryptionStage, Endpoint, EndpointEntry, Network, Node, NodeRole, Peer,
+    PortConfig, PublishMode, RelayRank, Route, Service, ServiceEntry, Task, TaskState,
 };
-use swarm_proto::{NetworkId, level};
 use swarm_store::State;
 
 use super::{change, hostname, is_assigned};
 use crate::orchestrator::view::is_lost;
+use crate::reachability::{PUBLIC_ADDR_LABEL, is_masqueraded, public_addr, tunnel_endpoints};
 use crate::routing::served;
-
-/// The engine label in which a node behind one-to-one NAT reports its public IP address. Nodes
-/// outside its subnet send overlay traffic to that address.
-pub const PUBLIC_ADDR_LABEL: &str = "swarm.public-addr";
 
 /// Returns the fields common to all endpoint table rows of a node: its VXLAN tunnel address and the
 /// data that its peers need. Returns `None` if the node has no data path address.
@@ -37,23 +31,13 @@ pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry>
     let mut vtep = known.data_path_addr.clone();
     let mut peer = Peer {
         hostname: known.hostname.clone(),
+        tunnel_endpoints: public_addr(known).cloned().into_iter().collect(),
+        is_lost: is_lost(node),
+        feature_level: known.feature_level,
         ..Peer::default()
     };
-    let public = known.engine_labels.get(PUBLIC_ADDR_LABEL);
-    let public = public.filter(|addr| can_translate(addr, &vtep));
-    peer.tunnel_endpoints.extend(public.cloned());
     if encrypted {
-        let configured = node.labels().get(TUNNEL_ENDPOINT);
-        // Also list the address from which the managers see the node connect. Behind NAT, it
-        // differs from the node's own address.
-        let seen = node.status.as_ref().map(|status| &status.addr);
-        let seen = seen.filter(|addr| addr.parse::<IpAddr>().is_ok_and(|addr| !addr.is_loopback()));
-        peer.tunnel_endpoints = [configured, Some(&vtep), public, seen]
-            .into_iter()
-            .flatten()
-            .cloned()
-            .collect();
-        peer.tunnel_endpoints.dedup();
+        peer.tunnel_endpoints = tunnel_endpoints(node);
         peer.tunnel_key = known.tunnel_key.clone();
         vtep = mesh_addr(&node.id).to_string();
     }
@@ -82,15 +66,6 @@ fn node_fields_on(network: &Network, node: &Node) -> Option<EndpointEntry> {
         }
     }
     Some(fields)
-}
-
-/// Whether a NAT can translate `public` to `private`. A node reports both, so neither is trusted.
-fn can_translate(public: &str, private: &str) -> bool {
-    let (Ok(public), Ok(private)) = (public.parse::<IpAddr>(), private.parse::<IpAddr>()) else {
-        return false;
-    };
-    let is_remote = !(public.is_unspecified() || public.is_loopback() || public.is_multicast());
-    is_remote && public.is_ipv4() == private.is_ipv4()
 }
 
 /// Returns the task's row in the network's table, if it has one.
@@ -178,7 +153,7 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
 
 /// Whether the node can stop a task that still gets new connections.
 pub(super) fn has_last_resorts(node: &Node) -> bool {
-    node.is_ready() && node.feature_level() >= level::DATA
+    node.is_ready() && !node.is_too_old()
 }
 
 /// Returns what a task's row says of a route: at which port the task serves it, if it does.
@@ -263,15 +238,32 @@ fn node_endpoint(network: &Network, node: &Node) -> Option<EndpointEntry> {
 fn ingress_of_node(state: &State, node: &str) -> Option<NetworkId> {
     let node = state.node(node)?;
     let place = node.ingress.as_ref()?;
-    let needed = level::to_join(state.network(&place.network_id)?);
-    (state.publishes() && node.feature_level() >= needed)
-        .then(|| NetworkId::from(&place.network_id))
+    let is_safe = follows_encryption(node) || !state.network(&place.network_id)?.has_tunnel();
+    (state.publishes() && is_safe).then(|| NetworkId::from(&place.network_id))
+}
+
+/// Whether the node knows the cluster's encryption and relays. One that is too old keeps the paths of
+/// its tasks if it does, which it shows by describing its machine.
+fn follows_encryption(node: &Node) -> bool {
+    !node.is_too_old() || node.machine().is_some()
 }
 
 /// Whether the cluster has a relay table.
 pub(super) fn has_relays(state: &State) -> bool {
     let mut networks = state.networks();
     networks.any(|network| network.is_encrypted() || network.has_standby_path())
+        || relay_network(state).has_standby_path()
+}
+
+/// Returns the network object of the relay table. It has the cluster's encryption stage while the
+/// nodes are to test their paths to the relays.
+pub(super) fn relay_network(state: &State) -> Network {
+    let encryption = state.cluster().and_then(|cluster| cluster.encryption);
+    Network {
+        id: RELAY_TABLE.to_owned(),
+        encryption: encryption.filter(|now| now.stage() == EncryptionStage::Accepting),
+        ..Network::default()
+    }
 }
 
 /// Returns the node's row in the relay table, if it has a WireGuard key.
@@ -284,8 +276,10 @@ fn relay_row(node: &Node) -> Option<EndpointEntry> {
             .status
             .as_ref()
             .is_some_and(|status| status.addr == known.data_path_addr);
-    row.peer.as_mut()?.set_relay_rank(match node.role() {
-        _ if node.feature_level() < level::REGIONS => RelayRank::Unsupported,
+    let peer = row.peer.as_mut()?;
+    peer.needs_relay = known.needs_relay || is_masqueraded(node);
+    peer.set_relay_rank(match node.role() {
+        _ if !follows_encryption(node) => RelayRank::Unsupported,
         NodeRole::Manager => RelayRank::Manager,
         _ if is_reachable => RelayRank::Worker,
         _ => RelayRank::BehindNat,
@@ -300,7 +294,7 @@ fn relay_row(node: &Node) -> Option<EndpointEntry> {
 /// Returns the tables that a node needs regardless of its tasks.
 pub(super) fn tables_of_node(state: &State, id: &str) -> Vec<NetworkId> {
     let uses_relays = state.node(id).is_some_and(|node| {
-        node.feature_level() >= level::REGIONS
+        follows_encryption(node)
             && node
                 .description
                 .as_ref()
@@ -325,41 +319,17 @@ fn vni_of(network: &Network, addr: &str) -> u32 {
     subnet.map_or(0, |subnet| subnet.vni)
 }
 
-/// The host names that older agents must not serve, computed on first use. All nodes get the same
-/// rows, so these routes go into a field that such agents do not know.
-pub(super) struct Withheld<'a>(&'a State, OnceCell<BTreeSet<String>>);
-
-impl<'a> Withheld<'a> {
-    pub(super) fn of(state: &'a State) -> Self {
-        Self(state, OnceCell::new())
-    }
-
-    pub(super) fn has(&self, route: &Route) -> bool {
-        let state = self.0;
-        let find = || {
-            withheld_hosts(&served::all(state))
-                .into_iter()
-                .map(str::to_owned)
-                .collect()
-        };
-        self.1.get_or_init(find).contains(route.host.as_str())
-    }
-}
-
 /// Returns the service's row in the network's table, if it has one.
-fn service_row(network: &str, service: &Service, withheld: &Withheld<'_>) -> Option<ServiceEntry> {
+fn service_row(state: &State, network: &str, service: &Service) -> Option<ServiceEntry> {
     let spec = service.spec.as_ref()?;
     let endpoint = service.endpoint.as_ref();
     if let Some(endpoint) = endpoint.filter(|endpoint| endpoint.ingress_network == network) {
-        let all = served::of(withheld.0, service).into_iter();
-        let (withheld_routes, routes) = all.partition(|route| withheld.has(route));
         return Some(ServiceEntry {
             network_id: network.to_owned(),
             service_id: service.id.clone(),
             name: spec.name().to_owned(),
             ports: open_ports(Some(endpoint)),
-            routes,
-            withheld_routes,
+            routes: served::of(state, service),
             prefer_backends: spec.backend_preference().into(),
             ..ServiceEntry::default()
         });
@@ -381,7 +351,7 @@ fn service_row(network: &str, service: &Service, withheld: &Withheld<'_>) -> Opt
         vip: vips.next().unwrap_or_default(),
         vip6: vips.next().unwrap_or_default(),
         aliases: attachment.aliases.clone(),
-        hostnames: hostname::of_slots(withheld.0, service),
+        hostnames: hostname::of_slots(state, service),
         ports: Vec::new(),
         prefer_backends: spec.backend_preference().into(),
     })
@@ -399,22 +369,14 @@ pub(super) fn endpoint_at(state: &State, network: &str, id: &str) -> Option<Endp
     }
 }
 
-pub(super) fn service_at(
-    state: &State,
-    withheld: &Withheld<'_>,
-    network: &str,
-    service: &str,
-) -> Option<ServiceEntry> {
-    service_row(network, state.service(service)?, withheld)
+pub(super) fn service_at(state: &State, network: &str, service: &str) -> Option<ServiceEntry> {
+    service_row(state, network, state.service(service)?)
 }
 
 /// Returns the network and all its rows.
 pub(super) fn table(state: &State, network: &NetworkId) -> Vec<AssignmentChange> {
     if network.as_str() == RELAY_TABLE {
-        let head = Kind::Network(Network {
-            id: RELAY_TABLE.to_owned(),
-            ..Network::default()
-        });
+        let head = Kind::Network(relay_network(state));
         let rows = state.nodes().filter_map(|node| relay_row(node));
         let all = std::iter::once(head).chain(rows.map(Kind::Endpoint));
         return all.map(change).collect();
@@ -423,8 +385,7 @@ pub(super) fn table(state: &State, network: &NetworkId) -> Vec<AssignmentChange>
         return Vec::new();
     };
     let services = state.services_on_network(network);
-    let withheld = Withheld::of(state);
-    let services = services.filter_map(|service| service_row(network, service, &withheld));
+    let services = services.filter_map(|service| service_row(state, network, service));
     let endpoints = state.tasks_on_network(network);
     let endpoints = endpoints.filter_map(|task| endpoint(state, object, task));
     let nodes = nodes_on(state, network).filter_map(|node| node_endpoint(object, node));
@@ -496,48 +457,6 @@ mod tests {
         assert_eq!(endpoints("192.0.2.1"), ["192.0.2.1"]);
         for public in ["0.0.0.0", "127.0.0.1", "224.0.0.1", "2001:db8::1", "h1"] {
             assert!(endpoints(public).is_empty(), "{public}");
-        }
-    }
-
-    #[test]
-    fn an_access_rule_hides_all_routes_of_its_host_name_from_older_agents() {
-        use swarm_proto::v1::ObjectKind;
-        use swarm_store::testing::{remove, service};
-
-        use super::super::{delta::Delta, touched::Row};
-
-        let routed = |id: &str, address: &str, allow: &[&str]| {
-            let route = Route {
-                port: 80,
-                allow: allow.iter().map(|it| (*it).to_owned()).collect(),
-                ..Route::at(address)
-            };
-            let mut made = service(id, id, &[]);
-            made.spec.as_mut().unwrap().routes = Some(vec![route].into());
-            create(made)
-        };
-        let mut ingress = network("in", "ingress", "10.255.0.0/16");
-        ingress.spec.as_mut().unwrap().ingress = true;
-        let first = transaction([create(ingress), routed("web", "a.example", &[])]);
-        let mut state = Arc::new(State::default().apply(1, &first).unwrap().state);
-        for (index, action, expected) in [
-            (2, routed("admin", "a.example/admin", &["::1"]), (0, 1)),
-            (3, remove(ObjectKind::Service, "admin"), (1, 0)),
-        ] {
-            let applied = state.apply(index, &transaction([action])).unwrap();
-            let change = swarm_store::Change {
-                index,
-                events: applied.events.into(),
-                state: Arc::new(applied.state),
-                at: None,
-                author: None,
-            };
-            let delta = Delta::new(&state, &[change]).unwrap();
-            let rows = &delta.rows[&NetworkId::from("in")];
-            assert!(rows.contains(&Row::Service("web".into())));
-            state = Arc::clone(delta.state());
-            let row = service_at(&state, &Withheld::of(&state), "in", "web").unwrap();
-            assert_eq!((row.routes.len(), row.withheld_routes.len()), expected);
         }
     }
 }

@@ -8,7 +8,7 @@ use swarm_proto::v1::{Network, Node, Service, Task};
 use swarm_proto::{NetworkId, ServiceId, TaskId};
 use swarm_store::{Change, Event, State};
 
-use super::rows::{Withheld, gateway_subnet, has_last_resorts, has_relays, node_fields, nodes_on};
+use super::rows::{gateway_subnet, has_last_resorts, has_relays, node_fields, nodes_on};
 use super::{hostname, networks_of};
 use crate::orchestrator::view::is_lost;
 use crate::routing::served;
@@ -50,7 +50,6 @@ pub(super) struct Touched<'a> {
     /// The IDs of the nodes that may need other tables.
     pub nodes: BTreeSet<&'a str>,
     next: &'a State,
-    has_new_routes: bool,
 }
 
 impl<'a> Touched<'a> {
@@ -61,7 +60,6 @@ impl<'a> Touched<'a> {
             rows: Rows::new(),
             nodes: BTreeSet::new(),
             next,
-            has_new_routes: false,
         };
         let events = || changes.iter().flat_map(|change| change.events.iter());
         let toggles_relays = events()
@@ -73,17 +71,6 @@ impl<'a> Touched<'a> {
         }
         for event in events() {
             touched.add(event);
-        }
-        // One service's access rule withholds the routes of all services on its host name.
-        if touched.has_new_routes
-            && let Some(ingress) = next.ingress_network()
-        {
-            let (before, after) = (Withheld::of(prior), Withheld::of(next));
-            for (service, route) in next.routes() {
-                if before.has(route) != after.has(route) {
-                    touched.row(ingress.into(), Row::Service((&service.id).into()));
-                }
-            }
         }
         touched
     }
@@ -99,8 +86,8 @@ impl<'a> Touched<'a> {
             Event::Service { old, new } => self.service(old.as_deref(), new.as_deref()),
             Event::Network { old, new } => self.network(old.as_deref(), new.as_deref()),
             Event::Node { old, new } => self.node(event.id(), old.as_deref(), new.as_deref()),
-            Event::Cluster { .. }
-            | Event::Secret { .. }
+            Event::Cluster { .. } => self.row(RELAY_TABLE.into(), Row::Network),
+            Event::Secret { .. }
             | Event::Config { .. }
             | Event::ClusterContainer { .. }
             | Event::ClusterVolume { .. }
@@ -134,7 +121,6 @@ impl<'a> Touched<'a> {
             && served::depends_on_tasks(service)
         {
             self.row(ingress.into(), Row::Service((&service.id).into()));
-            self.has_new_routes = true;
         }
         if is_created_or_removed && hostname::depends_on_tasks(service) {
             for on in service.task_spec().iter().flat_map(|spec| &spec.networks) {
@@ -144,9 +130,6 @@ impl<'a> Touched<'a> {
     }
 
     fn service(&mut self, old: Option<&Service>, new: Option<&Service>) {
-        let specs = [old, new].map(|it| it.and_then(|it| it.spec.as_ref()));
-        let [before, after] = specs.map(|it| it.and_then(|it| it.routes.as_ref()));
-        self.has_new_routes |= before != after;
         for service in old.into_iter().chain(new) {
             let spec = service.task_spec();
             let named = spec.into_iter().flat_map(|spec| &spec.networks);

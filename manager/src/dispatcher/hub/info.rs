@@ -27,11 +27,7 @@ impl Registry {
                 Event::Node { old, new } => {
                     nodes.insert(NodeId::from(event.id()));
                     let manager = |node: &Option<Arc<Node>>| {
-                        let node = node.as_ref()?;
-                        Some((
-                            node.manager_status.as_ref()?.addr.clone(),
-                            node.feature_level(),
-                        ))
+                        Some(node.as_ref()?.manager_status.as_ref()?.addr.clone())
                     };
                     everyone |= manager(old) != manager(new);
                 }

@@ -7,7 +7,6 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use swarm_identity::Tunnel;
 use swarm_node_client::{Io, Nodes};
 use swarm_proto::NodeId;
-use swarm_proto::level::PREFETCH;
 use swarm_proto::v1::InviteRequest;
 use swarm_proto::v1::relay_client::RelayClient;
 use tokio::time::timeout;
@@ -44,8 +43,7 @@ impl DirectRelay {
     async fn invite(&self, node_id: &NodeId) -> Option<Tunnel> {
         let relay = &self.0;
         let state = relay.0.consensus.store().state();
-        let level = state.node(node_id)?.description.as_ref()?.feature_level;
-        if level < PREFETCH || relay.session(node_id).is_some() {
+        if state.node(node_id)?.is_too_old() || relay.session(node_id).is_some() {
             return None;
         }
         let (waiting, opening) = relay.await_connection(node_id);

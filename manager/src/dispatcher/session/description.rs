@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use prost::Message as _;
-use swarm_proto::level;
+use swarm_proto::level::Gate;
 use swarm_proto::v1::{Departure, NodeDescription, NodeObservation, NodeStatus, store_action};
 use swarm_store::State;
 use tonic::Status;
@@ -102,13 +102,9 @@ impl Session {
                 described.encoded_len()
             )));
         }
-        // While any manager is too old for the newer fields, postpone storing them: that manager
-        // would drop them, and its replica would diverge.
-        let level = state.feature_level();
-        let is_partial = level < level::NETWORKS
-            || (level < level::MACHINES && described.machine.is_some())
-            || (level < level::GATEWAY_SUBNET && !described.gateway_subnet.is_empty())
-            || (level < level::DOCKER_SOCKET && described.foreign_docker_socket);
+        // A manager of the previous release would drop the field, and its replica would diverge.
+        let has_relay_needs = state.allows(Gate::RelayNeeds).is_ok();
+        let is_partial = described.needs_relay && !has_relay_needs;
         *self.withheld.lock() = is_partial.then(|| Box::new(described.clone()));
         let recorded = state
             .node(&self.node_id)
@@ -131,7 +127,7 @@ impl Session {
         if self.is_key_taken(state, &described.tunnel_key) {
             described.tunnel_key.clear();
         }
-        reduce_to_level(&mut described, level);
+        described.needs_relay &= has_relay_needs;
         // Keep the announcement until the node is Ready, or its slots would stop waiting for it.
         if let Some(node) = state.node(&self.node_id)
             && is_lost(node)
@@ -147,8 +143,8 @@ impl Session {
         let addr = ip_of(self.remote);
         let known = state.node(&self.node_id);
         described.machine = match known {
-            Some(node) if level >= level::MACHINES => self.claimant(&described)?.to_record(node),
-            _ => None,
+            Some(node) => self.claimant(&described)?.to_record(node),
+            None => None,
         };
         let known_addr = known.and_then(|node| Some(node.status.as_ref()?.addr.as_str()));
         let same_addr = addr.is_empty() || known_addr == Some(addr.as_str());
@@ -170,23 +166,5 @@ impl Session {
             ack: None,
         };
         self.sessions.intake.put(report).await
-    }
-}
-
-/// Clears the fields that managers at this feature level do not know.
-fn reduce_to_level(described: &mut NodeDescription, level: u32) {
-    if level < 2 {
-        described.taken_ports.clear();
-    }
-    if level < level::NETWORKS {
-        described.tunnel_key.clear();
-    }
-    if level < level::GATEWAY_SUBNET {
-        described.gateway_subnet.clear();
-    }
-    described.foreign_docker_socket &= level >= level::DOCKER_SOCKET;
-    described.encryption.take_if(|_| level < level::REGIONS);
-    if level < level::OUTAGES {
-        described.set_departure(Departure::None);
     }
 }

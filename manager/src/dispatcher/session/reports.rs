@@ -87,13 +87,6 @@ impl Session {
             tracing::warn!(task = %update.task_id, state = status.state, "ignoring a task state that agents may not report");
             return None;
         }
-        // An older manager would drop the field, and its replica would diverge.
-        if let Some(container) = &mut status.container
-            && container.restarts > 0
-            && state.feature_level() < swarm_proto::level::OUTAGES
-        {
-            container.restarts = 0;
-        }
         status.err = swarm_text::secrets::mask(&status.err).into_owned();
         if status.encoded_len() > STATUS_MAX {
             cut(&mut status.message, 1024);

@@ -193,10 +193,10 @@ fn action(state: &State, step: &Step, at: i64) -> Option<StoreAction> {
         Step::Report(t, state) => report(&id("t", t), *state, at),
         Step::Vtep(n, v) => {
             let mut changed = node(&id("w", n), &format!("192.0.2.{v}"));
-            // Each address comes with its own key, and the first with a release without relays.
+            // Each address comes with its own key, and the first with a release that is too old.
             let described = changed.description.as_mut()?;
             described.tunnel_key = vec![*v; 32].into();
-            described.feature_level = level::REGIONS - u32::from(*v == 0);
+            described.feature_level = level::PREVIOUS - u32::from(*v == 0);
             match state.node(&changed.id) {
                 Some(known) => {
                     changed.meta = known.meta;

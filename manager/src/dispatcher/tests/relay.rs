@@ -216,11 +216,6 @@ async fn errors_name_the_missing_or_unreachable_node() {
     };
     let missing = relay.connect(&"nobody".into()).await;
     refused(Code::NotFound, "node nobody not found", missing);
-    refused(
-        Code::Unimplemented,
-        "node w2 runs an older version of swarmd, which does not support relayed requests: upgrade it",
-        relay.connect(&"w2".into()).await,
-    );
 
     let mut w1 = agent(&served, "w1").await;
     let (mut near, far) = pair(&served, &served, &mut w1, "w1").await;

@@ -6,22 +6,20 @@
 
 use std::time::Duration;
 
+use swarm_proto::rollout;
 use swarm_proto::task_model::{Phase, Share};
-use swarm_proto::v1::{Service, Task, TaskState};
-use swarm_proto::{level, rollout};
+use swarm_proto::v1::{Service, Task};
 use swarm_store::State;
 
 use super::{Pass, Slot};
-use crate::orchestrator::view::{changed, desire, is_live, is_serving, on_lost_node};
+use crate::orchestrator::view::{changed, is_live, is_serving, on_lost_node};
 use crate::orchestrator::{dirty, node_down};
 use crate::timing::{DEFERRAL_MAX, TRAFFIC_DELAY_MAX};
 
 impl<'a> Pass<'a> {
     /// Whether the task serves, and may go on doing so beside a stand-in.
     pub(super) fn may_defer_to(&self, task: &Task) -> bool {
-        is_serving(task)
-            && dirty::may_overlap(self.service, task)
-            && self.state.feature_level() >= level::FAILOVER
+        is_serving(task) && dirty::may_overlap(self.service, task)
     }
 
     /// Whether `original` may be shut down for its stand-in. If its node has returned, the stand-in
@@ -55,7 +53,6 @@ impl<'a> Pass<'a> {
             original.is_some_and(|it| is_live(it))
         };
         let actions = slot.tasks.iter().filter_map(|task| match task.phase() {
-            Phase::HandingOver => Some(desire(task, TaskState::Shutdown)),
             Phase::StandIn if is_live(task) && !has_original(task) => {
                 Some(changed(task, Task::make_regular))
             }

@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use swarm_proto::blocker::Blocker;
-use swarm_proto::level;
 use swarm_proto::task_model::Phase;
 use swarm_proto::v1::{Task, TaskState, UpdateOrder};
-use swarm_store::is_older_than;
 
 use super::Pass;
 use crate::orchestrator::view::{
@@ -23,22 +21,10 @@ impl Pass<'_> {
             _ if new.and_then(awaited_writer) == Some(&old.id) => UpdateOrder::StopFirst,
             _ if new.is_some_and(|new| new.phase() == Phase::StandIn) => UpdateOrder::StartFirst,
             Protection::StopFirst => UpdateOrder::StopFirst,
-            Protection::DependsOnNode if new.is_some_and(|new| self.may_bind_data(new)) => {
-                UpdateOrder::StopFirst
-            }
+            Protection::DependsOnNode if new.is_some_and(has_one_writer) => UpdateOrder::StopFirst,
             _ if self.is_dirty(old) && !on_departing_node(self.state, old) => self.order,
             _ => dirty::move_order(self.service, old),
         }
-    }
-
-    /// Whether the task's node has reported a bind mount with one writer, or is too old to do so.
-    fn may_bind_data(&self, task: &Task) -> bool {
-        let node = self
-            .state
-            .node(&task.node_id)
-            .and_then(|node| node.description.as_ref());
-        task.written_mounts().any(|it| has_one_writer(task, it))
-            || node.is_some_and(|known| is_older_than(known, level::OUTAGES))
     }
 
     /// Whether a move of the task starts its successor before it stops.

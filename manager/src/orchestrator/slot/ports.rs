@@ -1,6 +1,5 @@
 //! Chooses the ports on which a new task without a health check must listen before it serves.
 
-use swarm_proto::level;
 use swarm_proto::task_model::is_serving;
 use swarm_proto::v1::{PredecessorPorts, Task};
 
@@ -12,7 +11,7 @@ impl Pass<'_> {
     /// returns those of another task that serves.
     pub(super) fn awaited_ports(&self, predecessor: Option<&Task>) -> Option<PredecessorPorts> {
         let (state, service) = (self.state, self.service);
-        if service.is_job() || state.feature_level() < level::SERVING {
+        if service.is_job() {
             return None;
         }
         let spec = service.task_spec()?;

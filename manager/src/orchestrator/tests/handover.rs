@@ -347,7 +347,7 @@ fn a_start_first_update_stops_the_task_whose_files_the_new_one_waits_for() {
     world.service("db", 1, start_first);
     world.settle_volumes();
     let old = world.running("db").remove(0);
-    revise(&mut world, "db", &["wal"], |service| {
+    revise(&mut world, "db", &[], |service| {
         mount(service, "wal").set_consistency(MountConsistency::Overlap);
     });
     world.managers();

@@ -13,14 +13,7 @@ use crate::volumes::overlap;
 
 /// Creates a cluster whose nodes can run one-off tasks.
 fn cluster(nodes: usize) -> TestCluster {
-    let mut world = TestCluster::new(nodes);
-    for at in 0..nodes {
-        world.change_node(&format!("n{at}"), |node| {
-            node.description.get_or_insert_default().feature_level =
-                swarm_proto::level::DEPLOYMENTS;
-        });
-    }
-    world
+    TestCluster::upgraded(nodes)
 }
 
 fn live(world: &TestCluster) -> Vec<Task> {

@@ -9,7 +9,6 @@ use swarm_proto::v1::{
 
 use crate::test_cluster::volumes::{mount, mounts};
 use crate::test_cluster::{TestCluster, container, global, task_spec};
-use crate::volumes::overlap;
 
 fn ids(world: &TestCluster, service: &str) -> Vec<String> {
     world
@@ -266,48 +265,27 @@ fn set_order(service: &mut Service, order: UpdateOrder) {
 }
 
 #[test]
-fn a_service_of_an_earlier_release_overlaps_until_its_user_chooses() {
-    type Change = fn(&mut Service);
-    let cases: [(Change, bool, bool); 5] = [
-        (|_| {}, true, true),
-        (
-            |it| container(it).mounts[0].set_consistency(MountConsistency::Overlap),
-            true,
-            false,
-        ),
-        (
-            |it| container(it).mounts[0].set_consistency(MountConsistency::Exclusive),
-            false,
-            false,
-        ),
-        (|it| set_order(it, UpdateOrder::StopFirst), false, false),
-        (|it| _ = mount(it, "more"), false, false),
-    ];
-    for (number, (change, overlaps, warns)) in cases.into_iter().enumerate() {
+fn a_start_first_service_with_a_volume_overlaps_only_if_its_user_allows_that() {
+    for (consistency, overlaps) in [
+        (MountConsistency::Default, false),
+        (MountConsistency::Overlap, true),
+        (MountConsistency::Exclusive, false),
+    ] {
         let mut world = TestCluster::with_volumes(1);
         world.service("db", 1, |service| {
             mount(service, "data");
             set_order(service, UpdateOrder::StartFirst);
         });
         world.settle_volumes();
-        let state = world.state().clone();
         world.change_service("db", |service| {
-            let old = service.clone();
-            change(service);
+            container(service).mounts[0].set_consistency(consistency);
             container(service).image = "v2".to_owned();
-            service.protects_mounts =
-                overlap::protects(&state, Some(&old), service.spec.as_ref().unwrap());
         });
         world.managers();
         let starting = world
             .tasks("db")
             .into_iter()
             .filter(|task| task.desired_state() == TaskState::Running);
-        let warning = overlap::unprotected(world.state(), world.state().service("db").unwrap());
-        assert_eq!(
-            (starting.count() == 2, warning.is_some()),
-            (overlaps, warns),
-            "case {number}"
-        );
+        assert_eq!(starting.count() == 2, overlaps, "{consistency:?}");
     }
 }

@@ -1,6 +1,5 @@
 //! Reports an update whose version is held back, and applies the failure action if waiting is futile.
 
-use swarm_proto::level;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::UpdateStatus;
 
@@ -29,17 +28,13 @@ pub(crate) fn decide(pass: &mut Pass<'_>, hold: &Hold) {
         blocked: true,
         ..UpdateStatus::default()
     };
-    // Below this level `blocked` is not stored, so a pause would never end.
-    if hold.failed_task.is_some() && pass.state.feature_level() >= level::DEPLOYMENTS {
+    if hold.failed_task.is_some() {
         if stored.is_none_or(|it| it.state() != operation.paused) {
             roll_back_or_pause(pass, &status, format!("because {}", hold.message), true);
         }
         return;
     }
-    let message = match hold.failed_task {
-        Some(_) => format!("{} waits because {}", operation.what, hold.message),
-        None => format!("{} {}", operation.what, hold.message),
-    };
+    let message = format!("{} {}", operation.what, hold.message);
     if stored.is_none_or(|it| it.message != message) {
         set_status(pass, &status, operation.begun, message);
     }

@@ -48,14 +48,7 @@ impl Pass {
         self.assignments.len() + self.groups.len() >= PASS_MAX || self.visits >= VISITS_MAX
     }
 
-    fn finish(mut self, state: &State) -> Vec<ActionGroup> {
-        // An older node would neither give such a hostname, nor resolve it.
-        let levels = state
-            .nodes()
-            .flat_map(|it| &it.description)
-            .map(|it| it.feature_level);
-        let named_like_containers =
-            !self.assignments.is_empty() && levels.min() >= Some(swarm_proto::level::TOOLS);
+    fn finish(mut self) -> Vec<ActionGroup> {
         let mut rest = self.assignments.into_iter();
         loop {
             let assignments: Vec<_> = rest.by_ref().take(ASSIGN_MAX).collect();
@@ -64,7 +57,7 @@ impl Pass {
             }
             let assign = store_action::Action::AssignTasks(AssignTasks {
                 assignments,
-                named_like_containers,
+                named_like_containers: true,
             });
             self.groups.push(vec![assign.into()]);
         }
@@ -107,7 +100,7 @@ impl Scheduler {
             self.decide_group(&key, state, &mut stacks, now, &mut pass);
             pass.visits += self.nodes.len();
         }
-        pass.finish(state)
+        pass.finish()
     }
 
     /// Reads the nodes' usage reports from `state`, because storing a report produces no event.
@@ -275,11 +268,7 @@ impl Scheduler {
         // The node filter has already checked that enough generic resources are free.
         let in_use = &self.nodes[node as usize].generic;
         let mut generic = in_use.choose(chosen, &needs.generic).unwrap_or_default();
-        allow_devices(
-            state.cluster().map(|cluster| &**cluster),
-            chosen,
-            &mut generic,
-        );
+        allow_devices(state.cluster().map(|cluster| &**cluster), &mut generic);
         pass.assignments.push(TaskAssignment {
             task_id: task.id.clone(),
             expected_version: task.version(),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
 
 use proptest::prelude::*;
+use swarm_proto::level::{LEVEL, PREVIOUS};
 use swarm_proto::v1::{
     EndpointSpec, Node, NodeAvailability, NodeDescription, NodeState, PlacementPreference,
     Platform, PortConfig, PublishMode, ResourceRequirements, Resources, Service, SpreadOver,
@@ -442,7 +443,8 @@ fn a_node_whose_swarmd_is_too_old_for_a_task_is_passed_over() {
         ..testing::node(id, "")
     };
     world.write(
-        [("n1", 0), ("n2", 1), ("n3", 2)].map(|(id, level)| testing::create(node(id, level))),
+        [("n1", PREVIOUS - 1), ("n2", PREVIOUS), ("n3", LEVEL)]
+            .map(|(id, level)| testing::create(node(id, level))),
     );
     let mut choose = |level| {
         let needs = Needs {
@@ -456,7 +458,7 @@ fn a_node_whose_swarmd_is_too_old_for_a_task_is_passed_over() {
             .collect::<std::collections::BTreeSet<_>>()
             .len()
     };
-    assert_eq!([1, 2, 3].map(&mut choose), [3, 1, 0]);
+    assert_eq!([0, LEVEL].map(&mut choose), [2, 1]);
 }
 
 /// Not a benchmark, but large enough that a slow algorithm times out, even in a debug build.

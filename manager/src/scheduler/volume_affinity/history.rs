@@ -1,11 +1,11 @@
 //! Infers the location of a slot's data from its earlier tasks, while that data has no record: its
-//! node or a manager is too old to keep one, or the service did not keep that data so far.
+//! node has not reported it yet.
 
 use std::time::Duration;
 
 use swarm_proto::image_volumes;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{Node, Task, TaskState};
+use swarm_proto::v1::{Mount, Node, Task, TaskState};
 use swarm_store::State;
 
 use super::mounts::{local_names, may_be_local};
@@ -23,10 +23,10 @@ impl<'a> History<'a> {
     pub(crate) fn of(state: &'a State, next: &Task) -> Self {
         let has_volumes = |task: &Task| task.slot != 0 && task.named_volumes().any(may_be_local);
         let mut slots = Self::default().0;
-        if !has_volumes(next) && !next.may_keep_volumes() {
+        let has_directories = next.run == 0 && next.directories().any(Mount::may_be_data);
+        if !has_volumes(next) && !has_directories && !next.may_keep_volumes() {
             return Self(slots);
         }
-        let has_data = |task: &Task| task.slot != 0 && (has_volumes(task) || next.keeps_data);
         for task in state.tasks_of_service(&next.service_id) {
             // A task that was never healthy may also have written to its volumes.
             let has_begun = [TaskState::Starting, TaskState::Complete, TaskState::Failed];
@@ -35,7 +35,7 @@ impl<'a> History<'a> {
                 None if has_begun.contains(&task.state()) => created_at(task),
                 None => continue,
             };
-            let Some(node) = state.node(&task.node_id).filter(|_| has_data(task)) else {
+            let Some(node) = state.node(&task.node_id).filter(|_| task.slot != 0) else {
                 continue;
             };
             let last = slots.entry(task.slot).or_insert((since, task, node));
@@ -66,21 +66,19 @@ impl<'a> History<'a> {
 /// has written to a `VOLUME` of its image.
 fn leaves_data(state: &State, last: &Task, node: &Node, next: &Task) -> bool {
     let facts = last.mount_facts();
-    let has_directory = last.directory_rule() != next.directory_rule()
+    let has_directory = !last.binds_directories
         && last.written_mounts().any(|mount| {
-            next.directory_rule().holds(mount, facts)
+            mount.is_data_directory(facts)
                 && next.directories().any(|it| it.has_source(&mount.source))
         });
     let has_written = || {
         let mut names = local_names(next).into_iter();
-        image_volumes::loss(last.written_volumes()).is_some()
+        next.keeps_data
+            && image_volumes::loss(last.written_volumes()).is_some()
             && !last.may_keep_volumes()
             && names.all(|name| state.volumes_named(&name).next().is_none())
     };
-    // Only the node knows whether a directory is local, so a guess does not make a slot wait.
-    (has_directory || has_written())
-        && (facts.is_some() || node.is_ready())
-        && !is_ruled_out(next, node)
+    (has_directory || has_written()) && !is_ruled_out(next, node)
 }
 
 fn is_ruled_out(task: &Task, node: &Node) -> bool {

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::directories::record_name;
-use swarm_proto::level;
 use swarm_proto::template::{Field, Input, Placeholders, SPEC_MAX, Template};
 use swarm_proto::v1::{Cause, ClusterVolume, Mount, Task, TaskState, VolumeDetails, VolumeScope};
 use swarm_proto::volume_record::{SCOPE_LABEL, is_built_in};
@@ -102,11 +101,8 @@ pub(crate) fn definitions<'a>(
 pub(crate) fn shared_holders(state: &State, names: &[String]) -> Option<BTreeSet<String>> {
     let holders = names.iter().map(|name| {
         let mut nodes = BTreeSet::new();
-        if definitions(state, name).next().is_some() && state.feature_level() >= level::KEPT_DATA {
-            let able = state
-                .nodes()
-                .filter(|it| it.feature_level() >= level::KEPT_DATA);
-            nodes.extend(able.map(|it| it.id.clone()));
+        if definitions(state, name).next().is_some() {
+            nodes.extend(state.nodes().map(|it| it.id.clone()));
         }
         for volume in state.volumes_named(name).filter(|it| !it.missing) {
             if volume.scope() == VolumeScope::Shared {

@@ -457,7 +457,7 @@ fn data_directories<'t>(state: &State, slots: impl Iterator<Item = &'t Task>) ->
                 .tasks_of_service(&task.service_id)
                 .filter(|it| all_mounts(it).any(|other| other == mount));
             let facts = alike.find_map(|it| it.mount_facts());
-            let verdict = (facts.is_some(), task.directory_rule().holds(mount, facts));
+            let verdict = (facts.is_some(), mount.is_data_directory(facts));
             if let Some(path) = mounts::fixed_name(task, mount) {
                 let known = paths.entry(path).or_default();
                 *known = verdict.max(*known);

@@ -15,8 +15,8 @@ pub fn next_task(service: &Service, slot: u64) -> Task {
         service_id: service.id.clone(),
         service_annotations: spec.and_then(|spec| Some(spec.annotations.clone()?.into())),
         slot,
-        binds_directories: service.binds_directories,
-        keeps_data: service.keeps_data,
+        binds_directories: true,
+        keeps_data: true,
         mount_grants: service.task_grants(),
         spec: spec.and_then(|spec| spec.task.clone()),
         endpoint: endpoint.map(|endpoint| Endpoint {

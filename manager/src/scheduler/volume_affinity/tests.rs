@@ -282,7 +282,7 @@ fn services_that_are_deployed_together_share_their_new_volume() {
 fn a_start_first_update_stays_on_the_node_even_before_the_volume_is_recorded() {
     let mut world = TestCluster::with_volumes(3);
     world.service("db", 1, |service| {
-        mount(service, "data");
+        mount(service, "data").set_consistency(swarm_proto::v1::MountConsistency::Overlap);
         service.spec.as_mut().unwrap().update = Some(UpdateConfig {
             order: UpdateOrder::StartFirst.into(),
             ..UpdateConfig::default()

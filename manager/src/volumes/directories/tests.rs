@@ -16,7 +16,6 @@ const PATH: &str = "/srv/my data";
 fn database() -> Service {
     let mut db = service("db", PATH);
     mounts(&mut db)[0].set_type(MountType::Bind);
-    (db.binds_directories, db.keeps_data) = (true, true);
     db
 }
 

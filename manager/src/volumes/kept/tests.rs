@@ -1,5 +1,4 @@
 use swarm_proto::image_volumes::KEPT_LABEL;
-use swarm_proto::level;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     AdoptVolumeRequest, BindVolumeRequest, MountGrant, ObjectKind, TaskState, VolumeCopy,
@@ -12,15 +11,8 @@ use tonic::{Code, Status};
 use super::*;
 use crate::moves::users::Users;
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
-use crate::volumes::testing::{World, advertise, copy, mounts, pairs, service, task, with};
+use crate::volumes::testing::{World, copy, mounts, pairs, service, task, with};
 use crate::volumes::{admin, data_rule, warnings};
-
-fn keeping(name: &str) -> Service {
-    Service {
-        keeps_data: true,
-        ..service(name, "data")
-    }
-}
 
 fn log_copy(name: &str) -> VolumeCopy {
     with(copy("log", name), |it| {
@@ -31,7 +23,7 @@ fn log_copy(name: &str) -> VolumeCopy {
 impl World {
     /// Creates the service "db", whose slot has the volume "data" and keeps "/log" on n1.
     fn with_kept_log() -> Self {
-        let (mut world, db) = (Self::new(), keeping("db"));
+        let (mut world, db) = (Self::new(), service("db", "data"));
         world.write([create(db.clone()), create(task("t1", &db, 1, "n1"))]);
         world.bind("t1", Some(copy("a", "data")), true).unwrap();
         let name = world.new_name("db");
@@ -116,14 +108,8 @@ fn named(source: &str, target: &str) -> Mount {
 
 #[test]
 fn a_kept_volume_holds_its_slot_and_moves_with_its_data() {
-    let mut world = World::with_kept_log();
+    let world = World::with_kept_log();
     let next = next_task(world.state.service_by_name("db").unwrap(), 1);
-    world.write([advertise("n1", level::DATA)]);
-    let is_too_old = |it: &str| it.contains("n1 is too old");
-    assert!(
-        matches!(affinity(&world.state, &next), Affinity::Waits(it) if is_too_old(&it.message))
-    );
-    world.write([advertise("n1", level::KEPT_DATA)]);
     let (state, data) = (&world.state, world.volume("a"));
     assert!(matches!(affinity(state, &next), Affinity::Node(it) if it.volumes.len() == 2));
     let set = Users::of(state, state.node("n1").unwrap()).set_of(vec![&data]);
@@ -132,7 +118,7 @@ fn a_kept_volume_holds_its_slot_and_moves_with_its_data() {
 
 #[test]
 fn a_node_keeps_only_the_volume_of_a_slot_that_has_data() {
-    let (mut world, db) = (World::new(), keeping("db"));
+    let (mut world, db) = (World::new(), service("db", "data"));
     world.write([create(db.clone()), create(task("t1", &db, 1, "n1"))]);
     let refusal = world.keep("t1", &world.new_name("db")).unwrap_err();
     assert_eq!(refusal.code(), Code::PermissionDenied);
@@ -144,14 +130,14 @@ fn a_node_keeps_only_the_volume_of_a_slot_that_has_data() {
 
 #[test]
 fn a_renamed_service_takes_the_kept_volume_from_the_former_name() {
-    let (mut world, cache) = (World::with_kept_log(), keeping("cache"));
+    let (mut world, cache) = (World::with_kept_log(), service("cache", "data"));
     let name = world.volume("log").name().to_owned();
     world.write([create(cache.clone()), create(task("t2", &cache, 1, "n1"))]);
     world.bind("t2", Some(copy("a", "data")), false).unwrap();
     assert!(world.keep("t2", &name).is_err(), "db still uses it");
     world.write([remove(ObjectKind::Service, "db-id")]);
     world.keep("t2", &name).unwrap();
-    world.write([create(keeping("db"))]);
+    world.write([create(service("db", "data"))]);
     assert_eq!(
         (world.kept("cache"), world.kept("db")),
         (vec![name], vec![])
@@ -161,7 +147,7 @@ fn a_renamed_service_takes_the_kept_volume_from_the_former_name() {
 #[test]
 fn services_that_are_renamed_together_take_the_kept_volumes_of_their_own_programs() {
     let sidecar = |name: &str| {
-        let mut service = keeping(name);
+        let mut service = service(name, "data");
         let task = service.spec.as_mut().unwrap().task.as_mut().unwrap();
         task.container.get_or_insert_default().args = vec!["sleep".to_owned()];
         service
@@ -174,7 +160,7 @@ fn services_that_are_renamed_together_take_the_kept_volumes_of_their_own_program
     let name = world.volume("log").name().to_owned();
     world.write([remove(ObjectKind::Service, "db-id")]);
     // The sidecar's name is the more similar one, and it starts first.
-    let (shell, database) = (sidecar("tsdb"), keeping("influx"));
+    let (shell, database) = (sidecar("tsdb"), service("influx", "data"));
     for (id, service) in [("t2", &shell), ("t3", &database)] {
         world.write([create(service.clone()), create(task(id, service, 1, "n1"))]);
         world.bind(id, Some(copy("a", "data")), false).unwrap();
@@ -189,7 +175,7 @@ fn services_that_are_renamed_together_take_the_kept_volumes_of_their_own_program
 #[test]
 fn a_choice_between_kept_volumes_that_only_names_decide_causes_a_warning() {
     let running = |name: &str, command: &str| {
-        let mut service = keeping(name);
+        let mut service = service(name, "data");
         let task = service.spec.as_mut().unwrap().task.as_mut().unwrap();
         task.container.get_or_insert_default().args = vec![command.to_owned()];
         service
@@ -281,7 +267,7 @@ fn another_team_gets_no_kept_volume_by_naming_its_service_alike() {
             service_id: "db-id".to_owned(),
             labels: pairs(&[("team", "shop")]),
         });
-        let mut other = keeping("db");
+        let mut other = service("db", "data");
         other.id = "other-id".to_owned();
         other.mount_grants.push(MountGrant {
             source: "data".to_owned(),
@@ -307,7 +293,7 @@ fn a_deployment_names_the_kept_volume_that_it_drops() {
 
 #[test]
 fn a_service_that_was_scaled_to_0_leaves_its_kept_volume_to_its_new_name() {
-    let (mut world, cache) = (World::with_kept_log(), keeping("cache"));
+    let (mut world, cache) = (World::with_kept_log(), service("cache", "data"));
     let mut db = Service::clone(world.state.service("db-id").unwrap());
     db.spec.as_mut().unwrap().replicate(0, None);
     let first = task("t2", &cache, 1, "n1");
@@ -355,7 +341,7 @@ fn adopting_another_copy_of_the_data_takes_the_kept_volume_along() {
 
 #[test]
 fn a_service_that_returns_in_another_mode_keeps_its_volume() {
-    let (mut world, mut global) = (World::with_kept_log(), keeping("db"));
+    let (mut world, mut global) = (World::with_kept_log(), service("db", "data"));
     global.id = "global-id".to_owned();
     let mode = global.spec.as_mut().unwrap().mode.get_or_insert_default();
     mode.mode = Some(Mode::Global(Default::default()));
@@ -427,7 +413,7 @@ fn a_volume_that_starts_from_kept_files_is_not_called_empty() {
 #[test]
 fn a_restored_slot_that_starts_without_its_kept_volume_is_warned() {
     for (restored_from, is_warned) in [(volume_id("lost"), true), (String::new(), false)] {
-        let (mut world, db) = (World::new(), keeping("db"));
+        let (mut world, db) = (World::new(), service("db", "data"));
         world.write([create(db.clone()), create(task("t1", &db, 1, "n1"))]);
         let data = with(copy("a", "data"), |it| it.restored_from = restored_from);
         world.bind("t1", Some(data), false).unwrap();
@@ -442,7 +428,6 @@ fn no_advice_promises_the_files_of_a_task_that_has_left_its_kept_volume() {
     let name = world.volume("log").name().to_owned();
     let db = world.change_mounts(Vec::clear);
     world.write([create(task("t2", &db, 1, "n2"))]);
-    world.write([advertise("n1", level::KEPT_DATA)]);
     world.run("t2", &["/log"]);
     let remedy = data_rule::unkept_volumes(&world.state, &db).unwrap().remedy;
     assert!(remedy.contains(&format!("forget {name} --node n1")));

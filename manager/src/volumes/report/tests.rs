@@ -292,12 +292,12 @@ fn slots_that_started_during_a_rollback_are_adopted_by_a_known_volume() {
     world.report("n1", [copy("a", "data")]);
     let db = service("db", "data");
     world.write([
-        advertise("n1", level::VOLUMES - 1),
+        advertise("n1", 8),
         create(db.clone()),
         create(task("t1", &db, 1, "n1")),
         report("t1", TaskState::Running, 1),
     ]);
-    world.write([advertise("n1", level::VOLUMES)]);
+    world.write([advertise("n1", level::LEVEL)]);
     world.report("n1", [copy("a", "data")]);
     assert!(world.volume("a").is_bound_to("db", 1));
     assert!(world.state.node("n1").unwrap().volumes_recorded);

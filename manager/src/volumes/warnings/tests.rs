@@ -55,7 +55,7 @@ fn conflicting_options_are_refused_only_if_new_and_on_an_eligible_node() {
     let mut db = service("db", "data-{{.Task.Slot}}");
     mounts(&mut db)[0].volume_options = pairs(&[("device", "/two")]);
     let refusal = check_options(&world.state, None, &db).unwrap_err();
-    assert!(refusal.contains(r#"on n1 with other settings (option device is "/one", not "/two")"#));
+    assert!(refusal.contains("on n1 with other settings (option device has another value)"));
     check_options(&world.state, Some(&db), &db).unwrap();
     assert!(warnings(&world, &db).contains("settings are not used"));
     check_options(&world.state, None, &constrained(db, "node.hostname!=n1")).unwrap();

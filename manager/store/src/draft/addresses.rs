@@ -10,10 +10,11 @@ use swarm_proto::v1::{
     EndpointMode, NetworkAttachment, NetworkAttachmentConfig, Reason, Rejection, Service, Task,
     TaskState, TaskStatus, VirtualIp,
 };
-use swarm_proto::{NetworkId, ServiceId, TaskId, level};
+use swarm_proto::{NetworkId, ServiceId, TaskId};
 
 use super::Draft;
 use crate::allocator::{Exhausted, Slot, Waiter};
+use crate::migrations::old_rules;
 use crate::ports::ingress_of;
 use crate::rejection::reject;
 
@@ -27,10 +28,7 @@ impl Draft {
     pub(crate) fn attachment(&self, network: &str) -> NetworkAttachment {
         NetworkAttachment {
             network_id: network.to_owned(),
-            level: self
-                .state
-                .network(network)
-                .map_or(0, |network| level::to_join(network)),
+            level: old_rules::attachment_level(&self.state, network),
             ..NetworkAttachment::default()
         }
     }

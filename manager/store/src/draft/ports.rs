@@ -16,6 +16,7 @@ use swarm_proto::v1::{
 };
 
 use super::Draft;
+use crate::migrations::old_rules;
 use crate::ports::{Holder, ingress_of};
 use crate::rejection::reject;
 use crate::state::State;
@@ -245,8 +246,8 @@ fn needs_ingress_attachment(state: &State, task: &Task) -> bool {
         && node_supports_ingress(state, task)
 }
 
-/// Returns whether the task is unassigned or its node supports ingress ports (feature level 2).
+/// Returns whether the task is unassigned or its node supports ingress ports.
 fn node_supports_ingress(state: &State, task: &Task) -> bool {
     let node = state.node(&task.node_id);
-    task.node_id.is_empty() || node.is_some_and(|node| node.feature_level() >= 2)
+    task.node_id.is_empty() || node.is_some_and(|node| old_rules::supports_ingress(node))
 }

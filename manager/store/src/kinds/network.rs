@@ -13,6 +13,7 @@ use swarm_proto::v1::{Cluster, Network, Node, ObjectKind, Rejection, Task, TaskS
 use super::task::networks_of_task;
 use crate::allocator::{Ipam, NameLookup, Waiter};
 use crate::draft::{Draft, Kind};
+use crate::migrations::old_rules;
 use crate::objects::after;
 use crate::rejection::{not_found, reject};
 use crate::state::State;
@@ -226,29 +227,7 @@ impl Draft {
             network.meta = self.updated_meta(&network.meta);
             let id = network.id.clone();
             self.put(network);
-            self.update_attachment_levels(&id);
-        }
-    }
-
-    /// Copies a network's feature level to its unassigned tasks, where the scheduler reads it.
-    fn update_attachment_levels(&mut self, network: &str) {
-        let level = self.attachment(network).level;
-        let unassigned: Vec<Task> = self
-            .state
-            .tasks_on_network(network)
-            .filter(|task| task.state() < TaskState::Assigned)
-            .map(|task| Task::clone(task))
-            .collect();
-        for mut task in unassigned {
-            let stale = task
-                .networks
-                .iter_mut()
-                .find(|it| it.network_id == network && it.level != level);
-            if let Some(attachment) = stale {
-                attachment.level = level;
-                task.meta = self.updated_meta(&task.meta);
-                self.put(task);
-            }
+            old_rules::update_attachment_levels(self, &id);
         }
     }
 
@@ -347,7 +326,7 @@ fn user_of(state: &State, id: &str) -> Option<String> {
         let name = state.service(id).map_or(id.as_str(), |found| found.name());
         format!("service {name}")
     });
-    let counts_ending_tasks = state.has_unversioned_manager();
+    let counts_ending_tasks = old_rules::has_unversioned_manager(state);
     let stays = |task: &&Arc<Task>| {
         let service = task.service_id.as_str();
         counts_ending_tasks

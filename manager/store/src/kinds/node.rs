@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use swarm_proto::NodeId;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{Node, NodeObservation, NodeState, Rejection, UsageReport};
-use swarm_proto::{NodeId, level};
 
 use crate::draft::{Draft, Kind};
+use crate::migrations::old_rules;
 use crate::objects::after;
 use crate::rejection::reject;
-use crate::state::{State, is_older_than};
+use crate::state::State;
 
 impl Kind for Node {
     fn create(mut self, draft: &mut Draft) -> Result<(), Rejection> {
@@ -35,7 +36,8 @@ impl Kind for Node {
             );
             return Err(reject(Code::Invalid, message));
         }
-        let keeps_certificates = self.role == old.role || draft.state.has_unversioned_manager();
+        let keeps_certificates =
+            self.role == old.role || old_rules::has_unversioned_manager(&draft.state);
         self.role_since = if keeps_certificates {
             old.role_since
         } else {
@@ -139,8 +141,7 @@ impl Draft {
         }
         if let Some(description) = &seen.description {
             new.description = Some(description.clone());
-            // An agent that was rolled back no longer keeps its volume records current.
-            new.volumes_recorded &= !is_older_than(description, level::VOLUMES);
+            new.volumes_recorded &= !old_rules::ignores_volume_records(description);
         }
         if new != *old {
             new.meta = self.updated_meta(&old.meta);

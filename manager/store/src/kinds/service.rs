@@ -18,6 +18,7 @@ use crate::allocator::Waiter;
 use crate::draft::addresses::{networks_of_service, slot_addresses};
 use crate::draft::{Draft, Kind};
 use crate::index::{add_to_index, remove_from_index};
+use crate::migrations::old_rules;
 use crate::objects::after;
 use crate::ports::ingress_of;
 use crate::rejection::reject;
@@ -35,6 +36,7 @@ impl Kind for Service {
         self.history.clear();
         self.revised_at = draft.at();
         self.status = None;
+        old_rules::settle_service_flags(&draft.state, &mut self);
         self.runs.clear();
         self.pending_hook = draft.pending_hook(None, &self);
         if self.restored_revision == 0
@@ -61,6 +63,7 @@ impl Kind for Service {
         draft.check_files(&self, Some(&old))?;
         self.meta = draft.updated_meta(&old.meta);
         self.status = None;
+        old_rules::settle_service_flags(&draft.state, &mut self);
         self.spec_version = old.spec_version;
         self.previous_spec.clone_from(&old.previous_spec);
         self.previous_spec_version = old.previous_spec_version;

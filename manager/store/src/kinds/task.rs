@@ -20,6 +20,7 @@ use crate::allocator::{Exhausted, Waiter};
 use crate::draft::addresses::wants_addresses;
 use crate::draft::{Draft, Kind};
 use crate::index::{add_to_index, remove_from_index};
+use crate::migrations::old_rules;
 use crate::objects::after;
 use crate::ports::ingress_of;
 use crate::rejection::{not_found, reject};
@@ -33,8 +34,7 @@ impl Kind for Task {
             let service = draft.state.service(&self.service_id);
             let service = service.ok_or_else(|| not_found("service", &self.service_id))?;
             share_spec(&mut self.spec, service);
-            self.binds_directories = service.binds_directories;
-            self.keeps_data = service.keeps_data;
+            old_rules::settle_task_flags(&draft.state, service, &mut self);
             let is_kept = draft.state.images_kept_for(&self).next().is_some();
             self.image_kept = is_kept;
             self.isolated = draft.state.is_rehearsal();

@@ -11,7 +11,7 @@ use swarm_proto::v1::{
     SnapshotWaiter, Task, snapshot_record,
 };
 
-use super::{RECORD_OBJECT, RECORD_SPEC, UNVERSIONED_FORMAT, numeric_cursors};
+use super::{RECORD_OBJECT, RECORD_SPEC};
 use crate::objects::AnyObject;
 
 /// Protobuf field numbers of `Task`, used to locate the spec and remove it from an encoded task.
@@ -31,8 +31,8 @@ pub(super) enum Item {
 }
 
 /// An encoder of length-prefixed records.
+#[derive(Default)]
 pub(super) struct Encoder {
-    format: u32,
     /// The encoded records of the current chunk (piece) of the snapshot.
     pub(super) bytes: Vec<u8>,
     /// Number of records written, excluding the header and the end marker.
@@ -40,14 +40,6 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub(super) fn new(format: u32) -> Self {
-        Self {
-            format,
-            bytes: Vec::new(),
-            records: 0,
-        }
-    }
-
     /// Returns the records encoded since the last call; `None` if there are none.
     pub(super) fn take(&mut self) -> Option<Vec<u8>> {
         let next = Vec::with_capacity(self.bytes.len());
@@ -63,9 +55,6 @@ impl Encoder {
             Item::Header(header) => self.put_record(Record::Header(header)),
             Item::Object(AnyObject::Task(task), found) => self.put_task(&task, found),
             Item::Object(object, _) => self.put_object(&object),
-            Item::Cursors(cursors) if self.format <= UNVERSIONED_FORMAT => {
-                self.bytes.extend(numeric_cursors::encode(cursors));
-            }
             Item::Cursors(cursors) => self.put_record(Record::Cursors(cursors)),
             Item::Waiter(waiter) => self.put_record(Record::Waiter(waiter)),
             Item::End => self.put_record(Record::End(SnapshotEnd {

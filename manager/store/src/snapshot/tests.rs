@@ -9,26 +9,37 @@ use swarm_proto::v1::{
 use super::*;
 use crate::Consensus as _;
 use crate::testing::{
-    LocalConsensus, cluster, create, network, node, service, task, volume, volume_move,
+    LocalConsensus, cluster, create, network, node, service, task, transaction, volume, volume_move,
 };
-use crate::unversioned::tests::cluster_of_level;
 
 /// Offset of the format: after the record's length, the header's tag and length, and the field's
 /// tag.
 const FORMAT_AT: usize = 4;
 
 #[test]
-fn a_manager_of_the_first_release_gets_format_two_and_formats_one_and_two_are_read() {
-    let state = cluster_of_level(0);
-    let mut bytes = state.encode();
-    assert_eq!(bytes[FORMAT_AT], 2);
-    // As that release encodes the cursor 10.0.0.4 of network "n": a packed, little-endian fixed32.
-    let cursors = b"\x0b\x1a\x09\x0a\x01n\x12\x04\x04\x00\x00\x0a";
-    assert!(bytes.windows(cursors.len()).any(|part| part == cursors));
-    assert_eq!(State::decode(&bytes).unwrap(), state);
-    bytes[FORMAT_AT] = 1;
-    assert_eq!(State::decode(&bytes).unwrap(), state);
-    assert_eq!(cluster_of_level(LEVEL).encode()[FORMAT_AT], 3);
+fn formats_one_and_two_are_read() {
+    let objects = [
+        create(cluster("c")),
+        create(network("n", "net", "10.0.0.0/24")),
+        create(service("s", "web", &["n"])),
+        create(task("t", "s", &["n"])),
+    ];
+    let state = State::default()
+        .apply(1, &transaction(objects))
+        .unwrap()
+        .state;
+    let current = state.encode();
+    assert_eq!(current[FORMAT_AT], 3);
+    // The cursor 10.0.0.4 of network "n": as text, and as a packed, little-endian fixed32.
+    let as_text = b"\x0f\x1a\x0d\x0a\x01n\x12\x0810.0.0.4";
+    let as_number = b"\x0b\x1a\x09\x0a\x01n\x12\x04\x04\x00\x00\x0a";
+    let mut parts = current.windows(as_text.len());
+    let at = parts.position(|part| part == as_text).unwrap();
+    let mut old = [&current[..at], as_number, &current[at + as_text.len()..]].concat();
+    for format in [1, 2] {
+        old[FORMAT_AT] = format;
+        assert_eq!(State::decode(&old).unwrap(), state);
+    }
 }
 
 #[test]

@@ -1,7 +1,10 @@
 //! Lists the settings of a service's containers. Pure.
 
-use super::{Form, Settings};
+use sha2::{Digest as _, Sha256};
+
+use super::Settings;
 use crate::defaults::{FILE_MODE, SHM_SIZE, STOP_GRACE};
+use crate::host::SecurityOption;
 use crate::names::file_path;
 use crate::v1::{
     ContainerSpec, CpuMemoryOptions, FileReference, HealthConfig, HostDevice, HostOptions, Mount,
@@ -180,14 +183,7 @@ fn mount(settings: &mut Settings, mount: &Mount) {
     ]);
     settings.items("mount", [options]);
     settings.map(&format!("mount {target} volume label"), volume_labels);
-    for (key, value) in volume_options {
-        let name = format!("mount {target} volume option {key}");
-        match key.as_str() {
-            "type" | "device" => settings.push(&name, "", value, value, Form::Sensitive),
-            // Drivers accept passwords in many forms, such as "o=user=ann%secret".
-            _ => settings.hidden(&name, value),
-        }
-    }
+    settings.options(&format!("mount {target} volume option"), volume_options);
 }
 
 /// Joins the options whose condition is true.
@@ -254,6 +250,7 @@ pub(super) fn list_host(settings: &mut Settings, options: HostOptions) {
     settings.value("UTS mode", uts_mode);
     settings.value("cgroup namespace", cgroupns_mode);
     settings.bytes("shm size", if shm_size == SHM_SIZE { 0 } else { shm_size });
+    let security_options = Vec::from_iter(security_options.into_iter().map(abbreviated));
     settings.keyed_items("security option", &security_options);
     let ulimits = ulimits.into_iter();
     let ulimits = ulimits.map(|Ulimit { name, soft, hard }| (name, format!("{soft}:{hard}")));
@@ -272,6 +269,16 @@ pub(super) fn list_host(settings: &mut Settings, options: HostOptions) {
         settings.optional(name, list.map(|PathList { paths }| format!("{paths:?}")));
     }
     cgroup_limits(settings, limits.unwrap_or_default());
+}
+
+/// Replaces a seccomp profile, which has hundreds of rules, with its digest.
+fn abbreviated(option: String) -> String {
+    match SecurityOption::parse(&option) {
+        Some(SecurityOption::SeccompProfile(profile)) => {
+            format!("seccomp=sha256:{}", hex::encode(Sha256::digest(profile)))
+        }
+        _ => option,
+    }
 }
 
 fn cgroup_limits(settings: &mut Settings, limits: CpuMemoryOptions) {

@@ -113,7 +113,7 @@ impl Settings {
         self.group("").map("generic resource", &generic_resources);
         self.optional("log driver", log_driver.as_ref().map(LogDriver::driver));
         let LogDriver { name: _, options } = log_driver.unwrap_or_default();
-        self.map("log option", &options);
+        self.options("log option", &options);
         self.value("on-silence", silence_policy(silence.unwrap_or_default()));
         placement(self.group("placement"), wanted_nodes.unwrap_or_default());
         for (index, spec) in pre_start.iter().enumerate() {

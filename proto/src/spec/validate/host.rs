@@ -2,23 +2,24 @@
 //! settings are checked by [`crate::privileges`].
 
 use super::{InField as _, Invalid, PARTS_MAX, VALUES_MAX, text};
-use crate::host::{SecurityOption, SysctlNamespace, ULIMITS, is_device_access};
+use crate::host::{NO_NETWORK, SecurityOption, SysctlNamespace, ULIMITS, is_device_access};
 use crate::log_driver::LogError;
 use crate::v1::{HostOptions, LogDriver, ServiceSpec, Ulimit};
 
 /// Validates the host options of a service.
 pub fn host_options(options: &HostOptions) -> Result<(), Invalid> {
-    for (what, value) in [
-        ("network", &options.network_mode),
-        ("pid", &options.pid_mode),
-        ("ipc", &options.ipc_mode),
-        ("uts", &options.uts_mode),
-        ("cgroup", &options.cgroupns_mode),
+    for (what, value, others) in [
+        ("network", &options.network_mode, &["host", NO_NETWORK][..]),
+        ("pid", &options.pid_mode, &["host"]),
+        ("ipc", &options.ipc_mode, &["host", "none"]),
+        ("uts", &options.uts_mode, &["host"]),
+        ("cgroup", &options.cgroupns_mode, &["host"]),
     ] {
-        if !matches!(value.as_str(), "" | "host") {
+        if !value.is_empty() && !others.contains(&value.as_str()) {
             return Err(Invalid::unsupported(format!(
-                "{what} {} is only for standalone containers (`swarm run`): a service supports only \"host\" or a private namespace",
-                text::quoted(value)
+                "{what} {} is only for standalone containers (`swarm run`): a service supports only {} or a private namespace",
+                text::quoted(value),
+                others.join(", ")
             )));
         }
     }
@@ -39,7 +40,7 @@ pub fn host_options(options: &HostOptions) -> Result<(), Invalid> {
     text::count("device rule", options.device_cgroup_rules.len(), PARTS_MAX)?;
     text::count("security option", options.security_options.len(), PARTS_MAX)?;
     for option in &options.security_options {
-        text::line("security option", option)?;
+        security_option_text(option)?;
     }
     if options.masked_paths.is_some() || options.readonly_paths.is_some() {
         return Err(Invalid::unsupported(
@@ -70,12 +71,29 @@ pub fn host_options(options: &HostOptions) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// Checks the size and the characters of a security option. Only a seccomp profile may be long.
+pub fn security_option_text(option: &str) -> Result<(), Invalid> {
+    match SecurityOption::parse(option) {
+        Some(SecurityOption::SeccompProfile(profile)) => text::short("seccomp profile", profile),
+        _ => text::line("security option", option),
+    }
+}
+
 /// Validates the security options that `new` adds to a service. Those that `old` has are exempt,
 /// because earlier versions stored any text, and such a service must still accept updates.
 pub fn added_security_options(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Result<(), Invalid> {
+    fn host(spec: &ServiceSpec) -> Option<&HostOptions> {
+        spec.task.as_ref()?.host.as_ref()
+    }
     fn of(spec: &ServiceSpec) -> &[String] {
-        let host = spec.task.as_ref().and_then(|task| task.host.as_ref());
-        host.map_or(&[], |host| &host.security_options)
+        host(spec).map_or(&[], |host| &host.security_options)
+    }
+    let drops = |spec: &ServiceSpec| {
+        let dropped = spec.container().map_or(&[][..], |it| &it.capability_drop);
+        dropped_capabilities(host(spec).is_some_and(|host| host.privileged), dropped)
+    };
+    if old.is_none_or(|old| drops(old).is_ok()) {
+        drops(new).in_field("task.container.capability_drop")?;
     }
     let before = old.map_or(&[][..], of);
     let mut added = of(new).iter().filter(|option| !before.contains(option));
@@ -84,20 +102,48 @@ pub fn added_security_options(old: Option<&ServiceSpec>, new: &ServiceSpec) -> R
         .in_field("task.host.security_options")
 }
 
+/// Rejects dropped capabilities of a privileged container, which has all of them.
+pub fn dropped_capabilities(is_privileged: bool, dropped: &[String]) -> Result<(), Invalid> {
+    if is_privileged && !dropped.is_empty() {
+        return Err(Invalid::argument(
+            "--cap-drop cannot be applied with --privileged, which grants all capabilities: remove one of them",
+        ));
+    }
+    Ok(())
+}
+
+/// Rejects an SELinux label option that would confine a container. Accepts any other text.
+pub fn selinux_label(option: &str) -> Result<(), Invalid> {
+    match SecurityOption::parse(option) {
+        Some(label @ SecurityOption::Label(_)) if label.may_confine() => {
+            Err(Invalid::argument(format!(
+                "--security-opt {} cannot be applied, because containers get no SELinux labels: remove it to run without the label",
+                text::quoted(option)
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
 fn security_option(option: &str) -> Result<(), Invalid> {
     let expected = match SecurityOption::parse(option) {
         None => {
-            "no-new-privileges, writable-cgroups, systempaths=unconfined, seccomp=PROFILE, apparmor=PROFILE or label=OPTION"
+            "no-new-privileges, writable-cgroups, systempaths=unconfined, seccomp=PROFILE, apparmor=PROFILE or label=disable"
         }
-        Some(SecurityOption::SeccompProfile(text)) if !text.trim_start().starts_with('{') => {
-            "unconfined, builtin or a profile in JSON; a service cannot read a profile from a file"
+        Some(SecurityOption::SeccompProfile(text)) if !is_seccomp_profile(text) => {
+            "unconfined, builtin or a profile in JSON that has a defaultAction"
         }
-        Some(_) => return Ok(()),
+        Some(_) => return selinux_label(option),
     };
     Err(Invalid::argument(format!(
         "invalid --security-opt {}: expected {expected}",
         text::quoted(option)
     )))
+}
+
+/// Whether `text` has the outline of a seccomp profile. The node checks its rules.
+fn is_seccomp_profile(text: &str) -> bool {
+    serde_json::from_str::<serde_json::Value>(text).is_ok_and(|it| it["defaultAction"].is_string())
 }
 
 /// Validates a list of masked or read-only paths; `what` names an entry in errors.
@@ -203,6 +249,20 @@ mod tests {
     }
 
     #[test]
+    fn a_privileged_service_cannot_begin_to_drop_capabilities() {
+        let mut spec = ServiceSpec::default();
+        let task = spec.task.get_or_insert_default();
+        task.container.get_or_insert_default().capability_drop = vec!["ALL".to_owned()];
+        let unprivileged = spec.clone();
+        let task = spec.task.get_or_insert_default();
+        task.host.get_or_insert_default().privileged = true;
+        assert_eq!(added_security_options(None, &unprivileged), Ok(()));
+        assert!(added_security_options(None, &spec).is_err());
+        assert!(added_security_options(Some(&unprivileged), &spec).is_err());
+        assert_eq!(added_security_options(Some(&spec), &spec), Ok(()));
+    }
+
+    #[test]
     fn an_unknown_security_option_is_rejected_unless_the_service_has_it() {
         let spec = |option: &str| {
             let host = HostOptions {
@@ -220,7 +280,14 @@ mod tests {
         };
         let valid = spec("seccomp=unconfined");
         assert_eq!(added_security_options(None, &valid), Ok(()));
-        for invalid in ["fast", "systempaths=open", "seccomp=/etc/profile.json"].map(spec) {
+        let invalid = [
+            "fast",
+            "systempaths=open",
+            "seccomp=/etc/profile.json",
+            "seccomp={}",
+            "label=type:svirt_apache_t",
+        ];
+        for invalid in invalid.map(spec) {
             assert!(added_security_options(None, &invalid).is_err());
             assert!(added_security_options(Some(&valid), &invalid).is_err());
             assert_eq!(added_security_options(Some(&invalid), &invalid), Ok(()));

@@ -113,6 +113,7 @@ impl Api {
     pub async fn remove(&mut self, service: &str) -> Result<()> {
         let request = RemoveServiceRequest {
             r#ref: service.to_owned(),
+            version: 0,
         };
         self.control.remove_service(request).await?;
         Ok(())

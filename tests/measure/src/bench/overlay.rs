@@ -38,17 +38,24 @@ struct NetworkPath {
 /// # Errors
 /// Fails if a cluster operation fails or iperf3 or wireguard-go is not installed.
 pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
+    let title = "Overlay between two hosts";
+    report.add(measure(bench, &Cluster::up(2, 1)?, title)?);
+    let title = format!("{title}, without encryption");
+    report.add(measure(bench, &Cluster::unencrypted(2, 1)?, &title)?);
+    Ok(())
+}
+
+fn measure(bench: &Bench, cluster: &Cluster, title: &str) -> Result<Section> {
     let mut conditions = Conditions::default();
     conditions.sample()?;
-    let cluster = Cluster::up(2, 1)?;
-    let _tunnel = wireguard_go::start(&cluster)?;
-    let paths = paths(&cluster)?;
+    let _tunnel = wireguard_go::start(cluster)?;
+    let paths = paths(cluster)?;
     let mut seen: Vec<[Samples; 4]> = paths.iter().map(|_| Default::default()).collect();
     let mut answers = Samples::default();
     for _ in 0..bench.rounds {
         let round = paths
             .iter()
-            .map(|path| link(&cluster, &path.server, &path.client, &path.addr));
+            .map(|path| link(cluster, &path.server, &path.client, &path.addr));
         let round = round.collect::<Result<Vec<_>>>()?;
         for ((path, (stream, trip)), seen) in paths.iter().zip(&round).zip(&mut seen) {
             let reference = round[path.reference];
@@ -59,9 +66,9 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
                 samples.push(value);
             }
         }
-        answers.push(dns_rate(&cluster)?);
+        answers.push(dns_rate(cluster)?);
     }
-    let mut section = Section::with_percentiles("Overlay between two hosts");
+    let mut section = Section::with_percentiles(title);
     for (path, [stream, trip, streams, trips]) in paths.iter().zip(&seen) {
         section.add_samples(
             &format!("Gbit/s, {} (× {})", path.name, number(streams.p50())),
@@ -82,8 +89,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     section.note("One TCP stream, and a round trip of 64 bytes. In brackets: the median of each round's ratio to VXLAN between the bare hosts, with the same family inside. Docker Swarm 29.7.2 had 0.7 and 1.28 times the bare hosts without VXLAN.".to_owned());
     conditions.sample()?;
     section.set_conditions(conditions);
-    report.add(section);
-    Ok(())
+    Ok(section)
 }
 
 /// The namespace of a service's task.
@@ -126,7 +132,7 @@ fn paths(cluster: &Cluster) -> Result<Vec<NetworkPath>> {
     // The first service of a network has .2, its task .3.
     for (network, flags, calls) in [
         (
-            "plain",
+            "small",
             "--subnet 10.71.0.0/24 --ipv6 --subnet fd71::/64",
             &[
                 ("overlay", "10.71.0.3"),
@@ -138,11 +144,6 @@ fn paths(cluster: &Cluster) -> Result<Vec<NetworkPath>> {
             "crowded",
             "--subnet 10.72.0.0/16",
             &[("overlay, virtual address among 1,000", "10.72.0.2")],
-        ),
-        (
-            "sealed",
-            "--subnet 10.73.0.0/24 --opt encrypted",
-            &[("overlay, encrypted", "10.73.0.3")],
         ),
     ] {
         cluster.host_sh("h1", &format!("swarm network create {flags} {network}"))?;

@@ -31,9 +31,16 @@ const PATHS: [(&str, &str, u16); 3] = [
 /// # Errors
 /// Fails if a cluster operation fails or a path is unreachable.
 pub(super) fn run(bench: &Bench, report: &mut Report) -> Result<()> {
+    let title = "Published ports, one connection after the other";
+    report.add(measure(bench, &Cluster::up(3, 1)?, title)?);
+    let title = format!("{title}, without encryption");
+    report.add(measure(bench, &Cluster::unencrypted(3, 1)?, &title)?);
+    Ok(())
+}
+
+fn measure(bench: &Bench, cluster: &Cluster, title: &str) -> Result<Section> {
     let mut conditions = Conditions::default();
     conditions.sample()?;
-    let cluster = Cluster::up(3, 1)?;
     let image = nginx();
     let args = [
         "--constraint",
@@ -45,7 +52,7 @@ pub(super) fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         &image,
     ];
     let tasks = cluster.service("h1", "web", 1, &args)?;
-    set_up_manual_mesh(&cluster, &tasks.first().context("a task")?.id)?;
+    set_up_manual_mesh(cluster, &tasks.first().context("a task")?.id)?;
     let endpoints: Vec<SocketAddr> = PATHS
         .iter()
         .map(|(_, host, port)| Ok(format!("{}:{port}", cluster.addr(host)?).parse()?))
@@ -76,7 +83,7 @@ pub(super) fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         scope.spawn(measure).join()
     });
     measured.map_err(|_| anyhow::anyhow!("the client has panicked"))??;
-    let mut section = Section::with_percentiles("Published ports, one connection after the other");
+    let mut section = Section::with_percentiles(title);
     for (results, unit) in [(&rates, "connections/s"), (&times, "µs to the first byte")] {
         for (samples, (name, ..)) in results.iter().zip(PATHS) {
             section.add_samples(&format!("{unit}, {name}"), samples, None);
@@ -91,8 +98,7 @@ pub(super) fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     ));
     conditions.sample()?;
     section.set_conditions(conditions);
-    report.add(section);
-    Ok(())
+    Ok(section)
 }
 
 /// Sets up a minimal mesh as a baseline: h3 forwards port 8082 over VXLAN to the container on h2.
@@ -103,7 +109,7 @@ fn set_up_manual_mesh(cluster: &Cluster, task: &str) -> Result<()> {
         cluster.host_sh(
             host,
             &format!(
-                "ip link add hand type vxlan id 77 dstport 4790 remote {other} && ip link add handbr type bridge && \
+                "ip link add hand type vxlan id 77 dstport 4800 remote {other} && ip link add handbr type bridge && \
                  ip link set hand master handbr up && ip link set handbr up"
             ),
         )?;

@@ -154,7 +154,7 @@ fn one(value: f64) -> Samples {
 }
 
 /// Returns the seconds from calling `create` until `count` tasks of `web` run.
-fn started(count: usize, create: impl FnOnce() -> Result<()>) -> Result<f64> {
+pub(super) fn started(count: usize, create: impl FnOnce() -> Result<()>) -> Result<f64> {
     block_on(async {
         let mut tasks = Api::local("h1").tasks().await?;
         let start = Instant::now();

@@ -288,6 +288,9 @@ fn not_converged(sim: &Sim) -> Option<String> {
         if state.index() != newest {
             return Some(format!("h{host} is at {}, not at {newest}", state.index()));
         }
+        if let Some(undone) = crate::upgrade::missing(state) {
+            return Some(format!("on h{host}, {undone}"));
+        }
         if !check::same_objects(state, &states[0].1) {
             return Some(format!(
                 "h{host} has a different state from h{}",

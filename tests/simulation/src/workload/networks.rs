@@ -2,7 +2,7 @@
 
 use swarm_proto::v1::{
     CreateNetworkRequest, GetNetworkRequest, IpamOptions, IpamPool, NetworkSpec,
-    RemoveNetworkRequest,
+    RemoveNetworkRequest, UpdateNetworkRequest,
 };
 use tonic::Code;
 
@@ -107,6 +107,20 @@ impl Client {
             Outcome::Refused(_) => owned.maybe_removed = before,
             Outcome::Unknown => {}
         }
+    }
+
+    /// Requests new WireGuard keys. The goal checks that the request reaches the network's nodes.
+    pub(super) async fn rotate_keys(&mut self) {
+        let Some(name) = self.pick_live(|client| &client.networks) else {
+            return;
+        };
+        let request = UpdateNetworkRequest {
+            r#ref: name,
+            rotate_keys: true,
+            ..Default::default()
+        };
+        self.write(|mut client| async move { client.update_network(request).await })
+            .await;
     }
 
     pub(super) async fn read_network(&mut self, name: &str) -> bool {

@@ -224,7 +224,10 @@ impl Client {
         let outcome = self
             .write(|mut client| async move {
                 client
-                    .remove_service(RemoveServiceRequest { r#ref: reference })
+                    .remove_service(RemoveServiceRequest {
+                        r#ref: reference,
+                        version: 0,
+                    })
                     .await
             })
             .await;

@@ -126,19 +126,36 @@ impl Client {
         parts
     }
 
-    /// Undoes the last deployment of a stack.
+    /// Undoes the last deployment of a stack as the dashboard does, and repeats the request.
     pub(super) async fn undo_stack(&mut self) {
         let Some(name) = self.pick_live(|client| &client.stacks) else {
             return;
         };
-        let request = UndoStackRequest {
+        let mut request = UndoStackRequest {
             name: name.clone(),
-            dry_run: false,
+            dry_run: true,
             ..UndoStackRequest::default()
         };
+        let preview = request.clone();
+        let Outcome::Done(plan) = self
+            .call(|mut client| async move { client.undo_stack(preview).await })
+            .await
+        else {
+            return;
+        };
+        request.dry_run = false;
+        request.confirmed = plan.fingerprint;
+        let repeated = request.clone();
         let outcome = self
             .write(|mut client| async move { client.undo_stack(request).await })
             .await;
+        if let Outcome::Done(_) = outcome
+            && let Outcome::Done(_) = self
+                .call(|mut client| async move { client.undo_stack(repeated).await })
+                .await
+        {
+            check::report_violation(format!("stack {name}: a confirmed undo was applied twice"));
+        }
         // An undo goes back past failed deployments.
         let has_failed = check::newest().is_some_and(|state| {
             let own = state.stack_revisions().filter(|it| it.stack == name);

@@ -39,6 +39,7 @@ impl Client {
         while next_state().await.service_by_name(NAME).is_some() {
             let request = RemoveServiceRequest {
                 r#ref: NAME.to_owned(),
+                version: 0,
             };
             self.write(|mut client| async move { client.remove_service(request).await })
                 .await;

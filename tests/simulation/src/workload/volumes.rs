@@ -137,7 +137,7 @@ impl Client {
                 let template = *self.rng.pick(services)?;
                 // The name of a missing service may be the prefix of another one's ID.
                 let r#ref = state.service_by_name(template.0)?.id.clone();
-                let request = RemoveServiceRequest { r#ref };
+                let request = RemoveServiceRequest { r#ref, version: 0 };
                 self.write(|mut client| async move { client.remove_service(request).await })
                     .await;
                 if let Operation::Recreate = operation {
@@ -327,7 +327,10 @@ impl Client {
     pub(super) async fn forget(&mut self, volume: &ClusterVolume) {
         ledger::forgetting(&volume.id);
         let volume = by_id(volume.id.clone());
-        let request = ForgetVolumeRequest { volume };
+        let request = ForgetVolumeRequest {
+            volume,
+            ..Default::default()
+        };
         self.write_on_channel(async |to| VolumeControlClient::new(to).forget_volume(request).await)
             .await;
     }

@@ -49,6 +49,20 @@ pub(super) fn scale(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
     Ok(Allowed::replacing(&[Web]))
 }
 
+/// Turns the encryption of the overlays off, and on again.
+pub(super) fn switch_encryption(world: &mut World, _: &mut StdRng) -> Result<Allowed> {
+    world.swarm("cluster update --encrypt-overlays=false")?;
+    world.check(&Allowed::default())?;
+    world.swarm("cluster update --encrypt-overlays")?;
+    Ok(Allowed::default())
+}
+
+/// Gives new WireGuard keys to the nodes, which all serve the routes.
+pub(super) fn rotate_keys(world: &mut World, _: &mut StdRng) -> Result<Allowed> {
+    world.swarm("network update --rotate-keys ingress")?;
+    Ok(Allowed::default())
+}
+
 /// Drains a host of the web application. Tasks with volumes stay.
 pub(super) fn drain(world: &mut World, _: &mut StdRng) -> Result<Allowed> {
     let host = world.container(Web)?.host;

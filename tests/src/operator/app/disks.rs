@@ -138,6 +138,23 @@ pub(super) fn full_disk(world: &mut World, rng: &mut StdRng) -> Result<Allowed> 
     Ok(Allowed::fault().and_off(&[host]).and_crash_recovery())
 }
 
+/// Fails a write-back on the disk of a store. Its running task must still be able to sync a file,
+/// and a new task must start there.
+pub(super) fn failed_writeback(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
+    let store = world.container(pick(rng, &Service::UNREPLICATED))?;
+    let host = store.host;
+    log(format_args!("fail a write-back on {host}"));
+    world.cluster.fail_writeback(host)?;
+    let file = format!("/proc/{}/root/synced", store.pid);
+    world.sh(host, &format!("echo data | dd of={file} conv=fsync"))?;
+    world.swarm(format_args!(
+        "service create --name after-error --mode replicated-job --restart-condition none \
+        --constraint node.hostname=={host} busybox true"
+    ))?;
+    world.swarm("service rm after-error")?;
+    Ok(Allowed::default())
+}
+
 /// Boots a host whose disk is mounted after `swarmd` has started. The operator takes it for a new
 /// host and runs `init` or `join`, which must fail, and then restarts `swarmd`.
 pub(super) fn late_mount(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {

@@ -95,6 +95,21 @@ pub(super) fn restart_swarmd(world: &mut World, rng: &mut StdRng) -> Result<Allo
     Ok(Allowed::default())
 }
 
+/// Upgrades all nodes to a build that differs only in its digest.
+pub(super) fn upgrade(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
+    let dir = world.path("build");
+    let dir = dir.display();
+    let mark: u64 = rng.random();
+    world.sh(
+        CONSOLE,
+        &format!(
+            "mkdir -p {dir}; cp $(command -v swarmd) $(command -v swarm-shim) {dir}; echo {mark} >>{dir}/swarmd"
+        ),
+    )?;
+    world.swarm(format!("upgrade --timeout 2m --binary {dir}/swarmd"))?;
+    Ok(Allowed::default())
+}
+
 /// Makes a node unreachable, sometimes again just after its return.
 pub(super) fn of_node(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
     let host = world.pick_host(rng)?;

@@ -109,7 +109,7 @@ pub(super) fn rollback(world: &World, rng: &mut StdRng) -> Result<()> {
     }
     next.stores[store].renames += 200;
     world.run(&format!(
-        "{}; swarm stack undo -q --detach=false {}",
+        "{}; swarm stack rollback -q --detach=false {}",
         world.deployment(&next, "--prune")?,
         next.stack()
     ))

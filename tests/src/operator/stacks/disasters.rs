@@ -40,6 +40,16 @@ pub(super) fn back_up(world: &World, rng: &mut StdRng) -> Result<()> {
     Ok(earlier.map_or(Ok(()), |it| fs::write(state, it))?)
 }
 
+/// Returns the location to give a restore: none while no backup has been written there.
+pub(super) fn location(world: &World) -> String {
+    let dir = world.path(BACKUPS);
+    if dir.join("cluster.backup").exists() {
+        dir.display().to_string()
+    } else {
+        String::new()
+    }
+}
+
 pub(super) fn back_up_all(world: &World) -> Result<()> {
     let (marks, dir) = (world.ledger.marks(), world.path(BACKUPS));
     world.run(&format!("swarm backup --volumes {}", dir.display()))?;
@@ -221,7 +231,7 @@ pub(super) fn run_restore(world: &World, command: &str) -> Result<String> {
 /// Repeats a restore until it succeeds, and gives up the data that it finds in no backup. Returns its
 /// output, or none if only the return of the lost node can help.
 pub(super) fn restore(world: &World, command: &str) -> Result<String> {
-    let command = format!("{command} --timeout 40s {}", world.path(BACKUPS).display());
+    let command = format!("{command} --timeout 40s {}", location(world));
     let state = RefCell::new(String::new());
     let attempt = || {
         let line = format!("{command} {}", state.borrow());

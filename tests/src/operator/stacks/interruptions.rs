@@ -5,7 +5,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use swarm_lab::{Lab, wait_until};
 
-use super::disasters::{self, BACKUPS};
+use super::disasters;
 use super::moves;
 use super::standbys::Protected;
 use super::world::{World, query};
@@ -32,8 +32,8 @@ pub(super) fn kill_promotion(world: &World, rng: &mut StdRng) -> Result<()> {
     let Some(it) = Protected::draw(world, rng)? else {
         return Ok(());
     };
-    let (host, volume, backups) = (it.slot.host, &it.volume, world.path(BACKUPS));
-    let command = format!("swarm node restore -y {host} {}", backups.display());
+    let (host, volume, backups) = (it.slot.host, &it.volume, disasters::location(world));
+    let command = format!("swarm node restore -y {host} {backups}");
     let promoted = format!(
         "swarm volume ls --all-nodes --format '{{{{.Name}}}} {{{{.Node}}}} {{{{.UsedBy}}}} {{{{.State}}}}' |
             grep -E '^{volume} [^ ]+ [^ ]' | grep -vE ' {host} |standby|superseded'"
@@ -85,9 +85,9 @@ pub(super) fn return_during_prompt(world: &World, rng: &mut StdRng) -> Result<()
     let Some(Protected { slot, .. }) = Protected::draw(world, rng)? else {
         return Ok(());
     };
-    let (host, backups) = (slot.host, world.path(BACKUPS));
+    let (host, backups) = (slot.host, disasters::location(world));
     let file = world.path(&format!("prompt-{}", rng.random::<u32>()));
-    let (file, backups) = (file.display(), backups.display());
+    let file = file.display();
     let _reserved = world.reserve(host);
     world.lab("power off", host, Lab::power_off)?;
     let prompted = disasters::await_status(world, host, "Down").and_then(|()| {

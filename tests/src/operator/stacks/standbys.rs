@@ -151,10 +151,9 @@ pub(super) fn offer_older_backup(world: &World, rng: &mut StdRng) -> Result<()> 
         // The quorum must outlive both hosts.
         disasters::demote(world, host)?;
         disasters::demote(world, standby)?;
-        let backups = world.path(disasters::BACKUPS);
         commands.push(format!(
             "swarm node restore -y --timeout 10s {host} {}",
-            backups.display()
+            disasters::location(world)
         ));
     }
     let refusals =

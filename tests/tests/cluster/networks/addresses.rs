@@ -156,7 +156,7 @@ fn services_run_on_macvlan_and_bridge_networks() -> Result<()> {
     cluster.reaches("c", "d")?;
     ensure!(cluster.fetch("c", "e").is_err());
     cluster.inside("c", "ping -c 1 172.30.99.254")?;
-    cluster.host_sh("h1", "! ss -uln | grep :4789")?;
+    cluster.host_sh("h1", "! ss -uln | grep -e :4789 -e :4790")?;
     cluster.server("f", "h1", "--network bridge")
 }
 

@@ -11,7 +11,7 @@ use crate::support::Commands as _;
 const CHECK: &str = "net check web → db:80";
 
 fn web_and_db(flags: &str) -> Result<Cluster> {
-    let cluster = Cluster::up(2, 1)?;
+    let cluster = Cluster::unencrypted(2, 1)?;
     cluster.cli("h1", "cluster update --dispatcher-heartbeat 20s")?;
     cluster.cli(
         "h1",

@@ -17,11 +17,9 @@ use crate::support::Commands as _;
 const SWITCH_ON: &str = "cluster update --encrypt-overlays";
 const SWITCH_OFF: &str = "cluster update --encrypt-overlays=false";
 
-/// Forms a cluster over public addresses, with the service a on h1 and b on h2.
+/// Forms a cluster with the service a on h1 and b on h2.
 fn site(init_flags: &str) -> Result<Cluster> {
-    let mut config = LabConfig::new(2, 1)?;
-    (config.form, config.public) = (false, true);
-    let cluster = Cluster::of(Lab::up(&config)?);
+    let cluster = Cluster::unformed(2)?;
     form(
         &cluster,
         &format!("--dispatcher-heartbeat 20s {init_flags}"),
@@ -109,7 +107,6 @@ fn switching_encryption_on_and_off_fails_no_request_and_keeps_connections() -> R
         })?))
     })?;
     echo(&stream)?;
-    cluster.wait_output("h1", "status", SWITCH_ON)?;
     ensure!(leaks(&cluster)?, "the capture sees nothing");
 
     let inside = Fetcher::start(&cluster, "h1", "a.1", "http://b")?;
@@ -147,7 +144,115 @@ fn a_closed_tunnel_port_fails_the_switch_but_no_request() -> Result<()> {
 }
 
 #[test]
-fn a_cluster_on_public_addresses_is_encrypted_from_the_start() -> Result<()> {
+fn the_switch_waits_for_the_port_of_a_node_that_has_no_overlay_yet() -> Result<()> {
+    let cluster = Cluster::unencrypted(3, 1)?;
+    cluster.cli("h1", "network create back")?;
+    cluster.server("a", "h2", "--network back")?;
+    firewall(&cluster, "h3", "udp dport 4790")?;
+    cluster.cli_fails("h1", SWITCH_ON, "h3 does not reach h1: let UDP port 4790")?;
+    cluster.server("b", "h3", "--network back")?;
+    cluster.reaches("a", "b")?;
+    cluster.cli("h1", "service rm b")?;
+    firewall(&cluster, "h3", "")?;
+    cluster.wait_output("h1", SWITCH_ON, "All overlay traffic is encrypted")?;
+    for host in ["h1", "h3"] {
+        cluster.wait_script(host, "! ss -uln | grep :4790")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn join_says_so_only_if_the_tunnel_cannot_pass_the_firewall() -> Result<()> {
+    let cluster = Cluster::unformed(2)?;
+    cluster.cli("h1", "init")?;
+    let token = cluster.cli("h1", "join-token -q worker")?;
+    let join = format!(
+        "swarm join --token {} {} 2>&1 && swarm leave",
+        token.trim(),
+        cluster.addr("h1")?
+    );
+    let blocked = "UDP port 4790 is blocked between this node and the manager h1";
+    for host in ["h1", "h2"] {
+        firewall(&cluster, host, "udp dport 4790")?;
+        let printed = cluster.script("h2", &join)?;
+        ensure!(printed.contains(blocked), "{host}: {printed}");
+        firewall(&cluster, host, "")?;
+    }
+    // Each node's own datagrams open a stateful firewall.
+    for host in ["h1", "h2"] {
+        cluster.script(
+            host,
+            "nft 'table ip stateful { chain in { type filter hook input priority 0; udp dport { 4789, 4790 } ct state new drop; }; }'",
+        )?;
+    }
+    let printed = cluster.script("h2", &join)?;
+    ensure!(!printed.contains("blocked"), "{printed}");
+    // VXLAN's do not, because it sends from other ports.
+    cluster.cli("h1", SWITCH_OFF)?;
+    for host in ["h1", "h2"] {
+        let printed = cluster.script("h2", &join)?;
+        ensure!(
+            printed.contains("UDP port 4789 is blocked"),
+            "{host}: {printed}"
+        );
+        cluster.script(host, "nft delete table ip stateful")?;
+    }
+    let printed = cluster.script("h2", &join)?;
+    ensure!(!printed.contains("blocked"), "{printed}");
+    Ok(())
+}
+
+#[test]
+fn without_encryption_only_members_can_send_into_an_overlay() -> Result<()> {
+    let mut cluster = site("--encrypt-overlays=false")?;
+    let (a, b) = (&cluster.addrs("a")?[0], &cluster.addrs("b")?[0]);
+    let h2 = cluster.addr("h2")?.to_owned();
+    let mac = cluster.inside("b", "ip -o link show eth0 | grep -o '02:42[^ ]*'")?;
+    cluster.in_switch(&format!(
+        "ip link add forged up type vxlan id 4096 dstport 4789 remote {h2} && ip address add {a}/24 dev forged &&
+         ip neighbour add {b} dev forged lladdr {}", mac.trim()
+    ))?;
+    let task = cluster.tasks("h1", "b")?.remove(0).id;
+    let arrives = |cluster: &Cluster| -> Result<bool> {
+        let count = format!("nsenter --net=/run/swarm/netns/{task} nstat -asz IcmpInEchos");
+        let before = cluster.script("h2", &count)?;
+        cluster.in_switch(&format!("! ping -c 2 -i 0.2 -W 0.5 {b}"))?;
+        Ok(cluster.script("h2", &count)? != before)
+    };
+    ensure!(!arrives(&cluster)?);
+
+    // Another program's device on the same port still receives from anywhere.
+    let theirs = "ip link add theirs up type vxlan id 77 dstport 4789 remote";
+    cluster.script(
+        "h2",
+        &format!("{theirs} 172.30.99.254; ip address add 192.168.77.2/24 dev theirs"),
+    )?;
+    cluster.in_switch(&format!(
+        "{theirs} {h2} && ip address add 192.168.77.1/24 dev theirs && ping -c 1 -w 20 192.168.77.2"
+    ))?;
+
+    // The filter outlives swarmd, is what stops the packets, and is restored.
+    cluster.kill("h2")?;
+    ensure!(!arrives(&cluster)?);
+    let remove = "nft delete table ip swarm-vxlan";
+    cluster.script("h2", remove)?;
+    ensure!(arrives(&cluster)?, "the forged packets are wrong");
+    cluster.start("h2")?;
+    cluster.wait_script(
+        "h2",
+        &format!("nft list chain ip swarm-vxlan in && {remove}"),
+    )?;
+    cluster.wait_script("h2", "nft list table ip swarm-vxlan | grep drop")?;
+    ensure!(!arrives(&cluster)?);
+    cluster.reaches("a", "b")?;
+
+    cluster.cli("h1", SWITCH_ON)?;
+    let is_closed = "! nft list tables | grep swarm-vxlan";
+    cluster.wait_script("h2", is_closed).map(drop)
+}
+
+#[test]
+fn a_new_cluster_is_encrypted_from_the_start() -> Result<()> {
     let cluster = site("")?;
     cluster.cli("h1", "cluster update --task-history-limit 3")?;
     cluster.wait_output("h1", "info", "Overlay Encryption: on")?;

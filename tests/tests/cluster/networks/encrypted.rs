@@ -18,7 +18,7 @@ fn keys(cluster: &Cluster) -> Result<Vec<String>> {
 
 #[test]
 fn encrypted_network_never_uses_cleartext_even_if_its_tunnel_fails() -> Result<()> {
-    let mut cluster = Cluster::up(2, 1)?;
+    let mut cluster = Cluster::unencrypted(2, 1)?;
     cluster.cli("h1", "cluster update --dispatcher-heartbeat 20s")?;
     cluster.cli("h1", "network create --opt encrypted --ipv6 sealed")?;
     cluster.cli("h1", "network create open")?;
@@ -139,4 +139,53 @@ fn node_behind_nat_works_and_a_closed_port_is_reported() -> Result<()> {
             .then_some(()))
     })?;
     cluster.reaches("a", "b")
+}
+
+/// Forms a cluster of three nodes, in which the service a on h2 publishes port 8080.
+fn site_with_two_workers() -> Result<Cluster> {
+    let cluster = Cluster::up(3, 1)?;
+    cluster.server("a", "h2", "--publish 8080:80")?;
+    wait_for_page_at(&cluster, "h3")?;
+    Ok(cluster)
+}
+
+fn page_at(cluster: &Cluster, host: &str) -> Result<String> {
+    cluster.in_switch(&format!("curl -sSm 5 {}:8080", cluster.addr(host)?))
+}
+
+fn wait_for_page_at(cluster: &Cluster, host: &str) -> Result<()> {
+    wait_until(WAIT_TIMEOUT, &format!("{host} serves the page"), || {
+        Ok((page_at(cluster, host)? == "page-of-a\n").then_some(()))
+    })
+}
+
+#[test]
+fn a_worker_that_reboots_without_a_manager_reaches_its_peers() -> Result<()> {
+    let mut cluster = site_with_two_workers()?;
+    cluster.stop("h1")?;
+    cluster.reboot("h3")?;
+    wait_for_page_at(&cluster, "h3")
+}
+
+#[test]
+fn keys_are_rotated_only_while_every_node_can_learn_them() -> Result<()> {
+    let mut cluster = site_with_two_workers()?;
+    let rotate = "network update --rotate-keys ingress";
+    let key_of_h2 = "cat /var/lib/swarm/tunnel-key.json | sha256sum";
+    let old = cluster.host_sh("h2", key_of_h2)?;
+    // The managers still list the node as Ready.
+    cluster.kill("h3")?;
+    cluster.cli_fails("h1", rotate, "no response from h3")?;
+    assert_eq!(page_at(&cluster, "h3")?, "page-of-a\n");
+    assert_eq!(cluster.host_sh("h2", key_of_h2)?, old);
+
+    cluster.start("h3")?;
+    cluster.wait_script("h1", &format!("swarm {rotate}"))?;
+    wait_until(WAIT_TIMEOUT, "h2 has a new key", || {
+        Ok((cluster.host_sh("h2", key_of_h2)? != old).then_some(()))
+    })?;
+    wait_for_page_at(&cluster, "h3")?;
+    cluster.cli("h3", "leave")?;
+    let has_no_key = "[ ! -e /var/lib/swarm/tunnel-key.json ]";
+    cluster.host_sh("h3", has_no_key).map(drop)
 }

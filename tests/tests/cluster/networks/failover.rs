@@ -10,7 +10,7 @@ use crate::support::Commands as _;
 /// Starts "web" on the workers h2 to h4 and a client on h2, then kills the only manager. Each
 /// backend's hostname is that of its node, and it is healthy until `/sick` exists.
 fn without_manager(network_flags: &str) -> Result<Cluster> {
-    let mut cluster = Cluster::up(4, 1)?;
+    let mut cluster = Cluster::unencrypted(4, 1)?;
     cluster.cli("h1", &format!("network create {network_flags} net"))?;
     let web = format!(
         "--mode global --constraint node.role==worker --network net -p 8080:80 \
@@ -84,7 +84,7 @@ fn nodes_skip_dead_and_unhealthy_tasks_without_a_manager() -> Result<()> {
 
 #[test]
 fn all_backends_are_tried_if_none_answers_probes() -> Result<()> {
-    let cluster = Cluster::up(3, 1)?;
+    let cluster = Cluster::unencrypted(3, 1)?;
     cluster.cli("h1", "network create net")?;
     let web = format!(
         "--mode global --constraint node.hostname!=h2 --network net -p 8080:80 \

@@ -9,7 +9,7 @@ use crate::support::Commands as _;
 
 #[test]
 fn policy_allows_listed_services_counts_denials_and_resists_spoofing() -> Result<()> {
-    let mut cluster = Cluster::up(2, 1)?;
+    let mut cluster = Cluster::unencrypted(2, 1)?;
     cluster.cli("h1", "cluster update --dispatcher-heartbeat 20s")?;
     cluster.cli("h1", "network create --ipv6 net")?;
     for (name, host) in [("web", "h1"), ("db", "h2"), ("near", "h2"), ("far", "h1")] {

@@ -89,6 +89,18 @@ fn a_broken_path_takes_one_relay_after_another_and_returns() -> Result<()> {
 }
 
 #[test]
+fn a_node_without_a_task_has_a_tunnel_only_while_a_path_is_broken() -> Result<()> {
+    let cluster = pair(3, None)?;
+    let has_no_tunnel = "[ ! -e /run/swarm/mesh/encrypted ] && ! ss -uln | grep :4790";
+    cluster.script("h1", has_no_tunnel)?;
+    cluster.cut("h2", "h3")?;
+    expect_way(&cluster, &["h1"])?;
+    cluster.heal()?;
+    expect_way(&cluster, &[""])?;
+    cluster.wait_script("h1", has_no_tunnel).map(drop)
+}
+
+#[test]
 fn a_nearer_relay_and_a_new_key_take_over_and_no_request_fails() -> Result<()> {
     let cluster = pair(4, None)?;
     cluster.set_link("h4", Link::delayed(100))?;
@@ -107,20 +119,22 @@ fn a_nearer_relay_and_a_new_key_take_over_and_no_request_fails() -> Result<()> {
 #[test]
 fn a_path_that_is_broken_one_way_is_relayed_also_with_a_strict_rp_filter() -> Result<()> {
     let cluster = pair(3, None)?;
-    for host in ["h1", "h2", "h3"] {
-        in_mesh(
-            &cluster,
-            host,
-            "echo 1 | tee /proc/sys/net/ipv4/conf/*/rp_filter",
-        )?;
+    let strict = "echo 1 | tee /proc/sys/net/ipv4/conf/*/rp_filter";
+    for host in ["h2", "h3"] {
+        in_mesh(&cluster, host, strict)?;
     }
     firewall(&cluster, "h3", "ip saddr 172.30.99.2")?;
+    wait_until(WAIT_TIMEOUT, "h1 has a tunnel", || {
+        in_mesh(&cluster, "h1", strict).map(Some)
+    })?;
     expect_way(&cluster, &["h1"]).map(drop)
 }
 
 #[test]
 fn a_relay_has_no_access_to_the_overlay_until_it_runs_a_task_there() -> Result<()> {
     let cluster = pair(3, None)?;
+    cluster.cut("h2", "h3")?;
+    expect_way(&cluster, &["h1"])?;
     let show = "ip -o -4 address show swarm-tunnel | awk '{print $4}' | cut -d/ -f1";
     let addr = in_mesh(&cluster, "h2", show)?;
     let relay = in_mesh(&cluster, "h1", show)?;

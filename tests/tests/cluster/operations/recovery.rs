@@ -248,7 +248,8 @@ fn a_backup_is_restored_on_three_new_hosts() -> Result<()> {
     cluster.script("h2", "swarm leave")?;
     cluster.script("h1", &format!("printf hunter2 | swarm secret create key -; swarm network create -d overlay net
         swarm service create -q --name web --replicas 3 --network net --secret key --mount source=data,target=/data -p 80 nginx
-        swarm backup {dir}/file; [ $(grep -c hunter2 {dir}/file) = 0 ]; swarm backup --every 1s /proc/none"))?;
+        swarm backup {dir}/file; [ $(grep -c hunter2 {dir}/file) = 0 ]; swarm backup --every 1s /run/swarm/spoilt/backups
+        until [ -f /run/swarm/spoilt ]; do rm -rf /run/swarm/spoilt && touch /run/swarm/spoilt || :; done"))?;
     let facts = cluster.script("h1", PRESERVED_STATE)?;
     cluster.wait_script("h1", "swarm status | grep 'scheduled backup failed'")?;
     cluster.script_fails(
@@ -256,7 +257,10 @@ fn a_backup_is_restored_on_three_new_hosts() -> Result<()> {
         "echo x >/etc/swarm/mine; swarm backup /etc/swarm/mine",
         "is not a backup",
     )?;
-    cluster.script("h1", &format!("swarm backup --every 1s --keep 2 {dir}"))?;
+    cluster.script(
+        "h1",
+        &format!("swarm backup --every 1s --keep 2 --volumes=false {dir}"),
+    )?;
     let first = cluster.wait_script("h1", &format!("ls {dir}/swarm-* | grep -m 1 ."))?;
     cluster.wait_script(
         "h1",

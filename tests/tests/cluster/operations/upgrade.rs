@@ -146,7 +146,7 @@ fn a_build_that_fails_its_probe_is_rolled_back() -> Result<()> {
     // The build responds, but drops all overlay packets.
     flawed(
         &cluster,
-        "nft 'table ip flaw { chain in { type filter hook input priority -10; udp dport 4789 drop; }; }'",
+        "nft 'table ip flaw { chain in { type filter hook input priority -10; udp dport 4790 drop; }; }'",
     )?;
     cluster.script_fails(
         "h1",

@@ -48,7 +48,7 @@ fn services_find_a_volume_by_its_record_and_report_empty_copies() -> Result<()> 
     let tmpfs = "volume-opt=type=tmpfs,volume-opt=device=tmpfs";
     let create =
         format!("service create -d --name clash --mount source=data,target=/d,{tmpfs} {IDLE}");
-    cluster.cli_fails("h1", &create, "tmpfs")?;
+    cluster.cli_fails("h1", &create, "option type is unset")?;
 
     // A service that is created again waits for the node with its data.
     cluster.power_off(&home)?;

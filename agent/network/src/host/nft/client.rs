@@ -1,5 +1,6 @@
 //! Commits nftables batches, and lists chains, rules and set elements.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use super::batch::Batch;
@@ -34,7 +35,12 @@ impl Nft {
 
     /// Removes [`TABLE`] and [`INGRESS_TABLE`]. Succeeds if they are already gone.
     pub fn clear(&self) -> io::Result<()> {
-        let tables = [TABLE, INGRESS_TABLE].into_iter();
+        self.remove_tables(&[TABLE, INGRESS_TABLE])
+    }
+
+    /// Removes these tables in both address families. Succeeds if they are already gone.
+    pub fn remove_tables(&self, tables: &[&'static str]) -> io::Result<()> {
+        let tables = tables.iter().copied();
         let mut tables = tables.flat_map(|table| [(Family::V4, table), (Family::V6, table)]);
         tables.try_for_each(|(family, table)| {
             let mut batch = Batch::of(family, table);
@@ -65,6 +71,12 @@ impl Nft {
     /// Lists the keys and values of a map in [`TABLE`]; empty if the map does not exist.
     pub fn elements(&self, family: Family, set: &str) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         self.dump_set(family, TABLE, set, parse_elements)
+    }
+
+    /// Lists the keys of a set; empty if the set does not exist.
+    pub fn keys(&self, family: Family, table: &str, set: &str) -> io::Result<BTreeSet<Vec<u8>>> {
+        let elements = self.dump_set(family, table, set, parse_elements)?;
+        Ok(elements.into_iter().map(|(key, _)| key).collect())
     }
 
     /// Lists the keys and packet counts of a set created by [`Batch::add_counters`].

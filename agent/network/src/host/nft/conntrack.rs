@@ -68,14 +68,9 @@ impl Flow<'_> {
 
     /// Returns the remaining end of an open TCP connection, if the other one is in `lost`.
     pub fn survivor(&self, lost: &BTreeSet<IpAddr>) -> Option<Survivor> {
-        let open = TCP_ESTABLISHED..TCP_TIME_WAIT;
-        self.tcp_state.filter(|state| open.contains(state))?;
-        let client = Survivor {
-            addr: (self.source, self.source_ports[0]).into(),
-            peer: (self.destination, self.port).into(),
-        };
+        let client = self.client()?;
         let server = Survivor {
-            addr: (self.reply_source, self.source_ports[1]).into(),
+            addr: self.server(),
             peer: self.reply_destination,
         };
         if lost.contains(&self.reply_source) {
@@ -83,6 +78,21 @@ impl Flow<'_> {
         } else {
             lost.contains(&self.source).then_some(server)
         }
+    }
+
+    /// Returns the client's end of an open TCP connection.
+    pub fn client(&self) -> Option<Survivor> {
+        let open = TCP_ESTABLISHED..TCP_TIME_WAIT;
+        self.tcp_state.filter(|state| open.contains(state))?;
+        Some(Survivor {
+            addr: (self.source, self.source_ports[0]).into(),
+            peer: (self.destination, self.port).into(),
+        })
+    }
+
+    /// Returns the destination after DNAT.
+    pub fn server(&self) -> SocketAddr {
+        (self.reply_source, self.source_ports[1]).into()
     }
 
     /// Whether this is a TCP connection that neither end has closed.
@@ -164,6 +174,15 @@ impl Nft {
         request.message(GET, DUMP, &header(0, 0));
         self.socket
             .dump(&request, |payload| select(parse_connection(payload)?))
+    }
+
+    /// Returns the server's end of each open TCP connection in this namespace.
+    pub fn servers(&self) -> io::Result<BTreeSet<SocketAddr>> {
+        if self.count_flows()? == 0 {
+            return Ok(BTreeSet::new());
+        }
+        let servers = self.flows(|flow| flow.client().map(|_| flow.server()))?;
+        Ok(servers.into_iter().collect())
     }
 
     /// Deletes the conntrack entries of UDP flows that reached these ports before they had a DNAT

@@ -43,6 +43,12 @@ pub fn address_protocol_and_port(family: Family) -> (u32, u32) {
     ((kind << 12) | TYPE_PROTO_PORT, length + 8)
 }
 
+/// Returns the data type and length of the concatenation `address . port . address . port`.
+pub fn two_addresses_and_ports(family: Family) -> (u32, u32) {
+    let (kind, length) = address_and_port(family);
+    ((kind << 12) | kind, length * 2)
+}
+
 /// Encodes `struct nfgenmsg`, the fixed header of every netfilter message.
 pub(super) fn header(family: u8, subsystem: u16) -> [u8; 4] {
     let id = subsystem.to_be_bytes();

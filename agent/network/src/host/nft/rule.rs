@@ -1,6 +1,7 @@
 //! A builder for the match and action expressions of one nftables rule.
 
 mod forwarded;
+mod resets;
 mod routing;
 mod socket;
 
@@ -116,6 +117,11 @@ impl Rule<'_> {
         self.meta(16).compare(0, &[number])
     }
 
+    /// Loads the source address.
+    pub fn load_source(&mut self) -> &mut Self {
+        self.load_address(false)
+    }
+
     /// Loads the destination address.
     pub fn load_destination(&mut self) -> &mut Self {
         self.load_address(true)
@@ -144,6 +150,12 @@ impl Rule<'_> {
     /// Matches the destination port.
     pub fn destination_port(&mut self, port: u16) -> &mut Self {
         self.payload(2, 2, 2, REG).compare(0, &port.to_be_bytes())
+    }
+
+    /// Matches the VNI of a VXLAN packet.
+    pub fn vni(&mut self, vni: u32) -> &mut Self {
+        self.payload(2, 12, 3, REG)
+            .compare(0, &vni.to_be_bytes()[1..])
     }
 
     /// Loads protocol and destination port, for a lookup.
@@ -341,8 +353,7 @@ impl Rule<'_> {
     pub fn restore_mark_in(&mut self, net: IpNet) -> &mut Self {
         const CONNECTION_MARK: u32 = 3;
         const PACKET_MARK: u32 = 3;
-        self.connection(CONNECTION_MARK)
-            .is_inside(net)
+        self.has_connection_mark_in(net)
             .connection(CONNECTION_MARK)
             .expression("meta", |e| {
                 e.be32(2, PACKET_MARK).be32(3, REG);

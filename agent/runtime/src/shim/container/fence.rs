@@ -49,7 +49,7 @@ impl Guard {
         }))
     }
 
-    /// Begins to watch the deadline. The shim must not fork afterwards.
+    /// Begins to watch the deadline. The shim must not fork afterwards, except for its late unmount.
     pub fn arm(self, init: Process) -> io::Result<()> {
         let marker = self.run_dir.join(names::FENCE_ARMED);
         let thread = std::thread::Builder::new().stack_size(STACK_SIZE);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use swarm_proto::encryption::is_public;
+use swarm_proto::address::is_public;
 use swarm_proto::routes;
 
 /// A program that manages a machine's firewall.
@@ -130,12 +130,6 @@ impl Survey {
                 && !is_reached_by(peer)
                 && (it.is_probed || !is_routed)
         })
-    }
-
-    /// Returns whether overlay traffic would cross public addresses or NAT.
-    pub fn is_exposed(&self) -> bool {
-        let mut hosts = self.hosts.iter().enumerate();
-        hosts.any(|(index, host)| is_public(host.address) || self.is_behind_nat(index))
     }
 
     /// Returns a message about the closed ports that the cluster needs, with the commands that open
@@ -296,7 +290,6 @@ mod tests {
             (it.port == 4790).then_some(addresses[it.from])
         });
         let managers = ["h0".to_owned()];
-        assert!(!found.is_exposed());
         assert_eq!(
             found.problems(&managers, true),
             [
@@ -346,7 +339,7 @@ mod tests {
         let found = survey(["10.0.0.1", "192.168.1.2"], |it| {
             (it.to == 0).then_some("10.0.0.9")
         });
-        assert!(found.is_behind_nat(1) && !found.is_behind_nat(0) && found.is_exposed());
+        assert!(found.is_behind_nat(1) && !found.is_behind_nat(0));
         assert!(found.problems(&["h0".to_owned()], true).is_empty());
         assert!(found.warnings(true).is_empty());
         assert!(found.problems(&["h1".to_owned()], true)[0].contains("behind NAT"));

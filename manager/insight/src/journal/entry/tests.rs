@@ -33,6 +33,7 @@ fn shown_for(request: &EventsRequest, author: Option<Author>, events: Vec<Event>
         state: Arc::default(),
         at: None,
         author: author.map(Arc::new),
+        access: None,
     };
     let filter = EventFilter::new(request);
     let events = entries(&change, Duration::ZERO).filter_map(|entry| filter.select(entry));
@@ -343,5 +344,5 @@ fn a_step_with_an_error_is_shown() {
 #[test]
 fn a_huge_update_has_a_short_description() {
     let event = web(|spec| container(spec).env = (0..5000).map(|n| format!("V{n}=1")).collect());
-    assert!(lines([event])[0].ends_with("env V49=1 added and 4950 more, replaces tasks"));
+    assert!(lines([event])[0].ends_with("env V49 added and 4950 more, replaces tasks"));
 }

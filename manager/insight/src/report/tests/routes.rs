@@ -1,6 +1,6 @@
 //! Checks the findings about routes, and their list.
 
-use swarm_proto::level::SITES;
+use swarm_proto::level::PREVIOUS;
 use swarm_proto::network::without_prefix;
 use swarm_proto::v1::{GetRouteTrafficResponse, Node, Rights, Route, RouteTraffic, Service};
 use swarm_store::testing::{create, network, update};
@@ -87,16 +87,17 @@ fn errors_are_no_finding_beside_their_cause_or_after_all_tasks_were_replaced() {
 }
 
 #[test]
-fn an_older_node_is_reported_only_for_routes_that_it_does_not_get() {
-    for (allow, expected) in [(&[][..], false), (&["192.0.2.0/24"][..], true)] {
+fn a_node_that_is_too_old_is_an_error_and_serves_no_routes_beside_access_rules() {
+    for (allow, expected) in [(&[][..], true), (&["192.0.2.0/24"][..], false)] {
         let mut world = with_route(allow);
         let mut node = Node::clone(world.state().node("h4").unwrap());
         node.id = "old".to_owned();
         let description = node.description.get_or_insert_default();
-        (description.hostname, description.feature_level) = ("h5".to_owned(), SITES - 1);
+        (description.hostname, description.feature_level) = ("h5".to_owned(), PREVIOUS - 1);
         world.write(create(node));
-        let finding = "Warning route-not-served node h5".to_owned();
-        assert_eq!(findings(&world).contains(&finding), expected);
+        assert!(findings(&world).contains(&"Error older-version node h5".to_owned()));
+        let serves = |id| swarm_manager::assets::may_serve_routes(world.state(), id);
+        assert_eq!((serves("old"), serves("h4")), (expected, true));
     }
 }
 

@@ -85,7 +85,10 @@ impl World {
             pulling: BTreeSet::new(),
             stopping: BTreeSet::new(),
         };
-        world.write(create(cluster("c")));
+        let mut cluster = cluster("c");
+        // Only a cluster in an upgrade has no setting.
+        cluster.spec.get_or_insert_default().encrypt_overlays = Some(false);
+        world.write(create(cluster));
         for id in HOSTS {
             let mut node = node(id, "192.168.2.1");
             node.description.get_or_insert_default().feature_level = LEVEL;

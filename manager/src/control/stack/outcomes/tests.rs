@@ -38,7 +38,7 @@ impl World {
     fn new(rollback_on_failure: bool) -> Self {
         let mut cluster = TestCluster::new(1);
         cluster.change_node("n0", |node| {
-            node.description.get_or_insert_default().feature_level = SERVING
+            node.description.get_or_insert_default().feature_level = swarm_proto::level::LEVEL
         });
         let head = StackHead {
             name: "shop".to_owned(),

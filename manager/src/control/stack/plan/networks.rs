@@ -7,7 +7,8 @@ use swarm_proto::v1::{Network, NetworkSpec, ObjectKind, ServiceSpec, StackAction
 use tonic::Status;
 
 use super::{Planner, addresses};
-use crate::control::network;
+use crate::control::validate::is_known_option;
+use crate::control::{error, ignored, network};
 
 impl Planner<'_> {
     /// Plans a network that `services` may use.
@@ -17,6 +18,9 @@ impl Planner<'_> {
         services: &[ServiceSpec],
     ) -> Result<(), Status> {
         let (kind, name) = (ObjectKind::Network, spec.name());
+        if self.rollback.is_none() {
+            ignored::check_network(spec).map_err(error::invalid)?;
+        }
         let mut new = network::creation(
             &self.state,
             NetworkSpec {
@@ -46,7 +50,7 @@ impl Planner<'_> {
             self.step(StackAction::Keep, kind, name, String::new());
             return Ok(());
         }
-        network::check_node_levels(&self.state)?;
+        self.state.check_no_node_is_too_old()?;
         let mut changed = Network::clone(&there);
         changed.spec.get_or_insert_default().policy = spec.policy;
         self.act(vec![update(changed)])?;
@@ -83,7 +87,7 @@ fn check_unchangeable(
         (
             "driver_opts",
             "driver_opts",
-            old.driver_opts != spec.driver_opts,
+            !effective_options(old).eq(effective_options(spec)),
         ),
         ("internal", "internal", old.internal != spec.internal),
         (
@@ -121,4 +125,11 @@ fn check_unchangeable(
         ));
     }
     Ok(())
+}
+
+/// Returns the driver options that have an effect. A file may add or remove any other.
+fn effective_options(spec: &NetworkSpec) -> impl Iterator<Item = (&String, &String)> {
+    spec.driver_opts
+        .iter()
+        .filter(|(name, _)| is_known_option(name))
 }

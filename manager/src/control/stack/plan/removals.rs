@@ -56,6 +56,10 @@ impl Planner<'_> {
                 let before = Before::Service(with_names(&self.state, spec));
                 self.remove(ObjectKind::Service, &old.id, old.name(), before)?;
                 self.record_grants(&old);
+            } else if is_ours && wanted.is_disabled(ObjectKind::Service, old.name()) {
+                self.check_alternative(&old, wanted)?;
+                let detail = "its profile is not enabled".to_owned();
+                self.step(StackAction::Keep, ObjectKind::Service, old.name(), detail);
             } else if is_ours
                 && wanted.rollback.is_none()
                 && !wanted.services.iter().any(|spec| spec.name() == old.name())
@@ -66,6 +70,21 @@ impl Planner<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Refuses a second writer of the data of a service that is `kept` for its profile. Profiles may be
+    /// alternatives, such as two versions of a database.
+    fn check_alternative(&self, kept: &Service, wanted: &DesiredStack) -> Result<(), Status> {
+        let successors = self.successors(kept, wanted);
+        let mut servers = successors.iter().filter(|(new, _)| !new.is_job());
+        match servers.next() {
+            Some((new, source)) if !kept.is_job() => Err(Status::failed_precondition(format!(
+                "service {}: {old} keeps running although its profile is not enabled, and both would write to {source}: to replace it, first run `swarm service rm {old}`; to run both, enable its profile too",
+                new.name(),
+                old = kept.name()
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Warns if a service of the file writes to the data of one that is `kept` only for lack of
@@ -111,6 +130,8 @@ impl Planner<'_> {
 
     /// Plans the removal of networks, secrets and configs. Runs last, once no service uses them.
     pub(super) fn remove_others(&mut self, wanted: &DesiredStack) -> Result<(), Status> {
+        // A rollback and a profile leave services alone, which may still use an object.
+        let covers_all_services = self.rollback.is_none() && wanted.disabled.is_empty();
         let networks: Vec<Arc<Network>> = self.state.networks_after("").cloned().collect();
         for old in networks.iter().filter(|old| !old.removing) {
             let spec = old.spec.clone().unwrap_or_default();
@@ -118,7 +139,7 @@ impl Planner<'_> {
             if is_ours && wanted.should_remove(ObjectKind::Network, old.name()) {
                 let (kind, before) = (ObjectKind::Network, Before::Network(spec));
                 let removed = self.remove(kind, &old.id, old.name(), before);
-                if wanted.services.is_empty() && self.rollback.is_none() {
+                if wanted.services.is_empty() && covers_all_services {
                     removed?;
                 } else if removed.is_err() {
                     // The network is still used by tasks that this deployment is about to replace.
@@ -137,10 +158,9 @@ impl Planner<'_> {
             if is_ours && wanted.should_remove(kind, spec.name()) {
                 let name = spec.name().to_owned();
                 let removed = self.remove(kind, &id, &name, before_file(kind, spec));
-                if self.rollback.is_none() {
+                if covers_all_services {
                     removed?;
                 } else if removed.is_err() {
-                    // A service that the rollback leaves alone still uses the file.
                     self.keep_in_use(kind, &name);
                 }
             }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Timestamp;
-use swarm_proto::level::DEPLOYMENTS;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{DeployedService, ObjectKind, Service, ServiceSpec, StackChange, TaskState};
@@ -344,9 +343,7 @@ impl Rollback {
         at: Timestamp,
     ) {
         // Scaling back is no new version. Without a record, a client would see a failed update.
-        if old.is_some_and(|old| old.revision == new.revision)
-            || state.feature_level() < DEPLOYMENTS
-        {
+        if old.is_some_and(|old| old.revision == new.revision) {
             return;
         }
         let ran_once = self.ran_once(new.name());

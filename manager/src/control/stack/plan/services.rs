@@ -2,7 +2,6 @@
 
 use swarm_proto::actions::{create, update};
 use swarm_proto::difference::{Difference, keep_spelling, topics};
-use swarm_proto::level::DEPLOYMENTS;
 use swarm_proto::replace::concerns_tasks;
 use swarm_proto::settings::FORCED_UPDATES;
 use swarm_proto::time::since_epoch;
@@ -10,11 +9,12 @@ use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{
     MountGrant, ObjectKind, Service, ServiceSpec, StackAction, StackStep, StoreAction,
 };
+use swarm_proto::validate::host::added_security_options;
 use swarm_store::State;
 use tonic::Status;
 
 use super::{Planner, about_service, addresses, of_service};
-use crate::control::{dual_stack, pull_rules, routes, service};
+use crate::control::{dual_stack, error, pull_rules, service};
 use crate::deployments::services::{needs_retry, unused_counter};
 use crate::orchestrator::displaces_tasks;
 use crate::orchestrator::renewal::with_new_tasks;
@@ -57,23 +57,20 @@ impl Planner<'_> {
     ) -> Result<pull_rules::Choice, Status> {
         let id = old.map_or("", |old| &old.id);
         let mut warnings = addresses::drop_unavailable(&self.state, id, spec);
-        warnings.extend(pull_rules::warnings(&self.state, spec));
         let mut image = pull_rules::assign(&self.state, self.rights, old, spec)
             .map_err(|status| of_service(spec.name(), status))?;
         warnings.append(&mut image.warnings);
-        let before = old.and_then(|old| old.spec.as_ref());
-        let before = before.map_or(&[][..], ServiceSpec::routes);
-        warnings.extend(routes::warnings(&self.state, before, spec.routes()));
         self.planned
             .warnings
             .extend(about_service(spec.name(), warnings));
-        dual_stack::assign(&self.state, old, spec);
+        dual_stack::assign(old, spec);
         Ok(image)
     }
 
     fn create_service(&mut self, spec: ServiceSpec, grants: &[MountGrant]) -> Result<(), Status> {
         let name = spec.name().to_owned();
         let named = |status| of_service(&name, status);
+        self.check_security_options(None, &spec)?;
         let (mut new, network) =
             service::creation(&self.state, spec, self.budget).map_err(named)?;
         new.mount_grants = grants.to_vec();
@@ -113,9 +110,7 @@ impl Planner<'_> {
         let mut step = update_step(&self.state, &old.id, &old_spec, &new_spec);
         let is_changed = step.is_some();
         if let Some(rollback) = self.rollback {
-            if self.state.feature_level() >= DEPLOYMENTS {
-                new.stale_tasks = stale_tasks;
-            }
+            new.stale_tasks = stale_tasks;
             rollback.mark(&self.state, Some(old), &mut new, self.at);
         } else if self.is_retry(old, &old_spec, &new_spec) {
             set_counter(&mut spec, unused_counter(old));
@@ -127,9 +122,6 @@ impl Planner<'_> {
         restore_grants(&mut new, grants);
         let notice = service::data_notice(&self.state, &new);
         self.planned.warnings.extend(notice);
-        if new.keeps_data && !old.keeps_data {
-            step.get_or_insert_with(|| plain_step(name, "keeps all its data"));
-        }
 
         let Some(mut step) = step else {
             self.step(StackAction::Keep, kind, name, String::new());
@@ -164,12 +156,26 @@ impl Planner<'_> {
         Vec::new()
     }
 
+    /// Refuses restrictions that cannot be applied. A rollback may restore those of a stored spec.
+    fn check_security_options(
+        &self,
+        old: Option<&ServiceSpec>,
+        new: &ServiceSpec,
+    ) -> Result<(), Status> {
+        if self.rollback.is_some() {
+            return Ok(());
+        }
+        added_security_options(old, new)
+            .map_err(|invalid| of_service(new.name(), error::invalid(invalid)))
+    }
+
     /// Returns `old` with the new `spec`, and the action that creates a network for it, if it needs one.
     fn change(
         &mut self,
         old: &Service,
         spec: ServiceSpec,
     ) -> Result<(Service, Option<StoreAction>), Status> {
+        self.check_security_options(old.spec.as_ref(), &spec)?;
         let now = since_epoch(&self.at);
         service::change(
             &self.state,

@@ -38,7 +38,6 @@ fn apply(service: &mut Service, word: &str) {
             resources.reservations = Some(memory(bytes.parse().unwrap()));
         }
         ("/", _) => {
-            (service.binds_directories, service.keeps_data) = (true, true);
             container(service).mounts.push(Mount {
                 r#type: MountType::Bind.into(),
                 source: word.trim_end_matches(":ro").to_owned(),

@@ -1,22 +1,28 @@
-//! Upgrades a cluster to another build, node by node, under load. See `tests/upgrade`.
+//! Upgrades a cluster to another build under load. See `tests/upgrade`.
 
 mod backups;
-mod binds;
+mod data;
+mod hosts;
+mod live;
 mod routes;
+mod stopped;
 mod traffic;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Parser;
 use swarm_lab::faults::parse_span;
 use swarm_lab::{Lab, LabConfig, wait_until};
-use swarm_proto::level::LEVEL;
+use swarm_proto::level::{LEVEL, PREVIOUS};
+use swarm_tests::capture::Capture;
 use swarm_tests::cluster::{Cluster, TaskLine, WAIT_TIMEOUT, busybox, nginx};
-use swarm_tests::load::{Fetcher, Writer, container_pid};
+use swarm_tests::load::{Fetcher, container_pid};
 
+use self::hosts::{MANAGERS, NEVER, WORKER};
 use self::traffic::Traffic;
 
 /// Upgrades a cluster of three managers and a worker under load; fails if a client notices.
@@ -33,15 +39,6 @@ struct Args {
     #[arg(long, value_parser = parse_span)]
     delay: Option<Duration>,
 }
-
-const MANAGERS: [&str; 3] = ["h1", "h2", "h3"];
-const WORKER: &str = "h4";
-
-/// Snapshot intervals in log entries: one to force snapshots, one to prevent them.
-const OFTEN: u64 = 200;
-const NEVER: u64 = 1_000_000;
-/// More log entries than a leader keeps: 2,000 before its last snapshot.
-const BEYOND_THE_LOG: u64 = 2_000 + 2 * OFTEN;
 
 /// The `probe` service: logs a line, and exits with status 0 on its stop signal only.
 const PROBE: &str = "trap 'exit 0' USR1; echo started; while :; do sleep 1000 & wait; done";
@@ -60,41 +57,39 @@ fn main() -> Result<()> {
         short_names: false,
         nat: Vec::new(),
         links: Vec::new(),
+        disks: Vec::new(),
         public: false,
     };
-    routes::check(&config, &to)?;
+    let level = level_of(&args.from)?;
+    if level >= PREVIOUS {
+        routes::check(&config, &to)?;
+    }
     let mut cluster = Cluster::of(Lab::up(&config.apart(args.delay.unwrap_or_default()))?);
     form(&cluster)?;
     create_services(&cluster)?;
     let has_volume = create_database(&cluster)?;
     let has_backup = has_volume && backups::write(&cluster)?;
-    let was_bound = has_volume.then(|| binds::create(&cluster)).transpose()?;
-    extend_heartbeat(&cluster, &to)?;
+    if has_volume {
+        data::create(&cluster)?;
+    }
+    let has_secret = create_keyholder(&cluster)?;
     create_history(&cluster)?;
     let before = containers(&cluster)?;
     let confined = confinement(&cluster, &before)?;
 
     let fetcher = Fetcher::start(&cluster, WORKER, "client.1", "http://web")?;
     let traffic = Traffic::start(&cluster, "h2", WORKER)?;
-    let writer = Writer::start(&cluster, &MANAGERS);
-    writer.wait_for(10)?;
-    // The worker in the middle: for a while its manager is older, then newer than it is.
-    for host in ["h1", WORKER, "h2", "h3"] {
-        upgrade(&mut cluster, host, &to)?;
-        writer.wait_for(10)?;
-        if host == "h1" {
-            catch_up_by_snapshot(&mut cluster, "h1")?;
-            println!("an upgraded follower installed the snapshot of an old leader");
-        } else if host == "h2" {
-            catch_up_by_snapshot(&mut cluster, "h3")?;
-            println!("an old follower installed the snapshot of an upgraded leader");
-            check_old_follower(&cluster, "h3")?;
-        }
+    if level >= PREVIOUS {
+        live::run(&mut cluster, &to)?;
+    } else {
+        let affected = if has_volume {
+            data::affected(level)
+        } else {
+            &[]
+        };
+        stopped::run(&mut cluster, &to, affected)?;
     }
-    let written = writer.stop()?;
-    for host in MANAGERS {
-        written.check(&cluster, host)?;
-    }
+    check_encryption(&cluster)?;
     let (good, bad, why) = fetcher.stop(&cluster, WORKER)?;
     // First, because a replaced container would explain failed requests.
     check_old_containers(&cluster, &before, &confined)?;
@@ -108,12 +103,13 @@ fn main() -> Result<()> {
         None => println!("the old build has no encrypted networks"),
     }
     if has_volume {
+        data::check(&cluster)?;
         check_adopted_volume(&cluster)?
     } else {
         println!("the old build has no volumes to adopt")
     }
-    if let Some(was_bound) = was_bound {
-        binds::check(&cluster, was_bound)?;
+    if has_secret {
+        check_secret(&cluster)?;
     }
     if has_backup {
         backups::restore(&cluster)?
@@ -121,11 +117,26 @@ fn main() -> Result<()> {
         println!("the old build does not back up volumes")
     }
     remove_old_containers(&cluster, &before)?;
-    println!(
-        "{} writes kept, the longest time without one {:.2} s; {good} requests, none failed; no container restarted",
-        written.services.len(),
-        written.gap.as_secs_f64(),
-    );
+    println!("{good} requests, none failed; no container restarted");
+    Ok(())
+}
+
+/// Waits until the cluster has encrypted its overlays by itself, and checks that on the switch.
+fn check_encryption(cluster: &Cluster) -> Result<()> {
+    wait_until(WAIT_TIMEOUT, "the overlays are encrypted", || {
+        let info = cluster.swarm("h1", &["info"])?;
+        ensure!(info.contains("Overlay Encryption: on"), "{info}");
+        Ok(Some(()))
+    })?;
+    let capture = Capture::start(cluster, &["Welcome to nginx"])?;
+    cluster.sh(
+        WORKER,
+        "client.1",
+        "wget -qO /dev/null web web web web web web web web",
+    )?;
+    let found = capture.finish(cluster)?;
+    ensure!(found.is_empty(), "cleartext on the switch: {found:?}");
+    println!("the overlays have switched to encryption");
     Ok(())
 }
 
@@ -138,14 +149,6 @@ fn form(cluster: &Cluster) -> Result<()> {
         cluster.swarm(host, &["join", "--token", token.trim(), &manager])?;
     }
     cluster.wait_ready(WAIT_TIMEOUT)
-}
-
-/// The first upgrade step of the manual, with the new CLI against the old manager: gives the nodes time to restart.
-fn extend_heartbeat(cluster: &Cluster, to: &Path) -> Result<()> {
-    let swarm = to.join("swarm");
-    let update = "cluster update --dispatcher-heartbeat 10s";
-    cluster.host_sh("h1", &format!("'{}' {update}", swarm.display()))?;
-    Ok(())
 }
 
 fn create_services(cluster: &Cluster) -> Result<()> {
@@ -173,6 +176,25 @@ fn create_services(cluster: &Cluster) -> Result<()> {
     ];
     create("probe", 1, &probe)?;
     create("spare", 1, &[&nginx()])?;
+    Ok(())
+}
+
+/// Creates a service with a secret. Returns false if the build has no secrets.
+fn create_keyholder(cluster: &Cluster) -> Result<bool> {
+    if cluster.swarm("h1", &["secret", "ls"]).is_err() {
+        return Ok(false);
+    }
+    cluster.host_sh("h1", "echo sesame | swarm secret create old -")?;
+    cluster.service("h1", "keyholder", 1, &["--secret=old", &nginx()])?;
+    Ok(true)
+}
+
+/// Checks that a new task gets the old build's secret.
+fn check_secret(cluster: &Cluster) -> Result<()> {
+    cluster.swarm("h1", &["service", "update", "--force", "keyholder"])?;
+    let task = cluster.wait_running("h1", "keyholder", 1)?.remove(0);
+    let found = cluster.sh(&task.node, &task.name, "cat /run/secrets/old")?;
+    ensure!(found == "sesame\n", "the secret has {found:?}");
     Ok(())
 }
 
@@ -232,46 +254,16 @@ fn create_history(cluster: &Cluster) -> Result<()> {
     cluster.wait_ready(WAIT_TIMEOUT)
 }
 
-fn upgrade(cluster: &mut Cluster, host: &str, to: &Path) -> Result<()> {
-    cluster.upgrade(host, to)?;
-    cluster.wait_ready(WAIT_TIMEOUT)?;
-    println!("{host} upgraded");
-    Ok(())
-}
-
-/// Stops a manager until the leader's log has moved on, so that it needs the leader's snapshot.
-fn catch_up_by_snapshot(cluster: &mut Cluster, host: &str) -> Result<()> {
-    let others: Vec<&str> = MANAGERS.into_iter().filter(|name| *name != host).collect();
-    cluster.stop(host)?;
-    // In batches: an election on a busy machine fails a write, and only its batch is repeated.
-    let write = |intervals: &[u64]| {
-        wait_until(WAIT_TIMEOUT, "the log has moved on", || {
-            let leader = cluster.leader(others[0])?;
-            let written = cluster.set_snapshot_intervals(&leader, intervals.iter().copied());
-            written.map(Some)
-        })
-    };
-    let intervals: Vec<u64> = (0..BEYOND_THE_LOG).map(|entry| OFTEN - entry % 2).collect();
-    intervals.chunks(100).try_for_each(write)?;
-    write(&[NEVER])?;
-    cluster.start(host)?;
-    wait_until(
-        WAIT_TIMEOUT,
-        &format!("{host} has the leader's snapshot"),
-        || {
-            let own = cluster.newest_snapshot(host)?;
-            let is_copy =
-                |other: &&str| cluster.newest_snapshot(other).is_ok_and(|name| name == own);
-            Ok(others.iter().any(is_copy).then_some(()))
-        },
-    )?;
-    cluster.wait_ready(WAIT_TIMEOUT)
-}
-
-/// Checks that a manager of the old build applies the decisions of an upgraded leader.
-fn check_old_follower(cluster: &Cluster, host: &str) -> Result<()> {
-    cluster.swarm("h1", &["service", "scale", "--detach", "spare=0"])?;
-    cluster.wait_running(host, "spare", 0).map(drop)
+/// Returns the feature level of the programs in `dir`. The first release lacks the flag.
+fn level_of(dir: &Path) -> Result<u32> {
+    let output = Command::new(dir.join("swarmd"))
+        .arg("--feature-level")
+        .output()?;
+    if output.status.success() {
+        Ok(String::from_utf8(output.stdout)?.trim().parse()?)
+    } else {
+        Ok(1)
+    }
 }
 
 /// Tasks with the first process of each, by task ID.
@@ -279,7 +271,10 @@ type Containers = BTreeMap<String, (TaskLine, String)>;
 
 fn containers(cluster: &Cluster) -> Result<Containers> {
     let mut found = BTreeMap::new();
-    for service in ["web", "client", "probe"] {
+    let listed = cluster.swarm("h1", &["service", "ls"])?;
+    let with_data = ["db", "bound", "writer"].into_iter();
+    let with_data = with_data.filter(|_| listed.contains(" writer "));
+    for service in ["web", "client", "probe"].into_iter().chain(with_data) {
         for task in cluster.tasks("h1", service)? {
             let pid = container_pid(cluster, &task.node, &task.name)?;
             found.insert(task.id.clone(), (task, pid));

@@ -1,9 +1,10 @@
-//! Checks that a site outlives an upgrade, and that the old build opens no protected path.
+//! Checks that a site with an access rule outlives `swarm upgrade`, and when that can go back.
 
 use std::path::Path;
 
 use anyhow::{Result, ensure};
 use swarm_lab::{Lab, LabConfig, wait_until};
+use swarm_proto::level::LEVEL;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 
 const CERTIFICATE: &str = "cd /var/lib/swarm
@@ -11,16 +12,11 @@ const CERTIFICATE: &str = "cd /var/lib/swarm
         -addext subjectAltName=DNS:a.example,DNS:b.example
     cat site.crt site.key | swarm secret create pem -";
 
-/// Upgrades the manager h1, and then the worker h2, of a cluster of its own.
+/// Upgrades the manager h1 and the worker h2 of a cluster of its own.
 pub fn check(config: &LabConfig, to: &Path) -> Result<()> {
     let mut config = config.clone();
     (config.hosts, config.managers) = (2, 1);
-    let mut cluster = Cluster::of(Lab::up(&config)?);
-    let help = cluster.host_sh("h1", "swarm service create --help || true")?;
-    if !help.contains("--route") {
-        println!("the old build has no routes");
-        return Ok(());
-    }
+    let cluster = Cluster::of(Lab::up(&config)?);
     let addr = cluster.addr("h1")?;
     cluster.swarm("h1", &["init", "--advertise-addr", addr])?;
     let join = cluster.host_sh("h1", "swarm join-token worker | grep SWMTKN")?;
@@ -34,35 +30,22 @@ pub fn check(config: &LabConfig, to: &Path) -> Result<()> {
         1,
         &[&a, &b, "--init", &busybox(), "sh", "-c", serve],
     )?;
-    wait_for(&cluster, "200 200 200 200")?;
-
-    cluster.upgrade("h1", to)?;
-    cluster.wait_ready(WAIT_TIMEOUT)?;
-    wait_for(&cluster, "200 200 200 200")?;
-    let protect = "--route-add host=a.example,port=80,tls-secret=pem,allow=192.0.2.1";
-    let said = cluster.host_sh(
-        "h1",
-        &format!("swarm service update -d {protect} site 2>&1"),
-    )?;
-    // An old node enforces the rule if it can, and otherwise serves nothing of that host name.
-    let level: u32 = cluster
-        .host_sh("h2", "swarmd --feature-level")?
-        .trim()
-        .parse()?;
-    let has_rules = level >= swarm_proto::level::SITES;
-    ensure!(
-        said.contains("serves no route of a.example") != has_rules,
-        "{said}"
-    );
-    let at_old = if has_rules { 403 } else { 404 };
-    wait_for(&cluster, &format!("403 200 {at_old} 200"))?;
-    let old = config.bin_dir.join("swarm");
-    let update = format!("'{}' service update -d --label-add a=b site", old.display());
-    cluster.host_sh("h1", &update)?;
-
-    cluster.upgrade("h2", to)?;
-    wait_for(&cluster, "403 200 403 200")?;
-    println!("neither an old node nor an old CLI opened a protected route");
+    let protect = "--route-add=host=a.example,port=80,tls-secret=pem,allow=192.0.2.1";
+    cluster.swarm("h1", &["service", "update", protect, "site"])?;
+    let [old, new] = [config.bin_dir.as_path(), to].map(Path::display);
+    let upgrade = format!("'{new}/swarm' upgrade --timeout 2m --monitor 1s --binary");
+    for script in [
+        format!("{upgrade} '{new}/swarmd' h2"),
+        format!("{upgrade} '{old}/swarmd' h2"),
+        format!("{upgrade} '{new}/swarmd'"),
+        format!("swarm info | grep 'Feature Level: {LEVEL}'"),
+        format!("'{old}/swarm' service update -d --label-add a=b site"),
+        format!("! {upgrade} '{old}/swarmd'"),
+    ] {
+        cluster.host_sh("h1", &script)?;
+        wait_for(&cluster, "403 200 403 200")?;
+    }
+    println!("a site outlived `swarm upgrade`, which could go back until its end");
     Ok(())
 }
 

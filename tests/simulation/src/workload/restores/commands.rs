@@ -121,7 +121,9 @@ impl Client {
         if let Some(service) = state.service_by_name(name) {
             let r#ref = service.id.clone();
             self.write(|mut client| async move {
-                client.remove_service(RemoveServiceRequest { r#ref }).await
+                client
+                    .remove_service(RemoveServiceRequest { r#ref, version: 0 })
+                    .await
             })
             .await;
         }

@@ -27,7 +27,7 @@ fn file(image: &str) -> [ServiceSpec; 2] {
 async fn deploying(steps: usize) -> World {
     let mut world = World::new(true);
     let mut worker = node("n1", "");
-    worker.description.get_or_insert_default().feature_level = DEPLOYMENTS;
+    worker.description.get_or_insert_default().feature_level = swarm_proto::level::LEVEL;
     world.cluster.write([create(worker)]);
     world.deploy("x", &file("v1")).await;
     world.cluster.settle_for(60);
@@ -108,7 +108,7 @@ async fn an_outage_of_an_unchanged_service_reverts_only_a_release_that_needs_it_
     ] {
         let mut world = World::new(true);
         let mut worker = node("n1", "");
-        worker.description.get_or_insert_default().feature_level = DEPLOYMENTS;
+        worker.description.get_or_insert_default().feature_level = swarm_proto::level::LEVEL;
         world.cluster.write([create(worker)]);
         let release = |image| {
             let [db, migrate] = file("v1");
@@ -147,7 +147,7 @@ async fn a_repeated_deployment_does_not_wait_for_ever_for_a_dependency_without_a
 async fn a_job_whose_task_was_lost_with_its_node_fails_no_restored_deployment() {
     let mut world = World::new(false);
     let mut worker = node("n1", "");
-    worker.description.get_or_insert_default().feature_level = DEPLOYMENTS;
+    worker.description.get_or_insert_default().feature_level = swarm_proto::level::LEVEL;
     world.cluster.write([create(worker)]);
     let [mut db, mut migrate] = file("v1");
     db.task.as_mut().unwrap().placement = None;

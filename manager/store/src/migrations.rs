@@ -1,0 +1,53 @@
+//! Opens what earlier releases have stored. No other module of this crate knows their shapes or rules.
+//!
+//! Encodings are converted when they are read. Meanings change in the log instead: the entry that
+//! raises the cluster's feature level runs the [`STEPS`] up to that level. Every manager thus
+//! migrates at the same index, wherever its snapshot is, and a restored backup takes the same path.
+//! Entries before that one are applied by [`old_rules`].
+//!
+//! Once a step or a rule is released it never changes, and it uses no rule of today's product. A
+//! migration that needs one is proposed by the leader (`migrations.rs` in swarm-manager).
+
+mod level_16;
+pub(crate) mod numeric_cursors;
+pub(crate) mod old_rules;
+
+use swarm_proto::v1::Service;
+
+use crate::state::State;
+
+/// The last level that a transaction derived from its fields. Up to it, any entry raises the
+/// cluster's level, even a rejected one, and there are no steps.
+const LAST_DERIVED: u32 = 15;
+
+type Step = fn(&mut State);
+
+/// Each level that changes stored objects, in ascending order.
+const STEPS: &[(u32, Step)] = &[(level_16::LEVEL, level_16::migrate)];
+
+/// Brings the state to `level`, unless it is there already.
+pub(crate) fn raise(state: &mut State, level: u32) {
+    for (reached, step) in STEPS {
+        if state.level < *reached && *reached <= level {
+            step(state);
+        }
+    }
+    state.level = state.level.max(level);
+}
+
+impl State {
+    /// Whether the service has `directories_unknown`, or will get it when the level is raised.
+    #[must_use]
+    pub fn has_unknown_directories(&self, service: &Service) -> bool {
+        service.directories_unknown
+            || (self.level < level_16::LEVEL && level_16::may_have_unbound_directories(service))
+    }
+}
+
+/// Returns the level to which a rejected transaction raises the cluster; 0 = none.
+pub(crate) fn level_after_rejection(level: u32) -> u32 {
+    if level <= LAST_DERIVED { level } else { 0 }
+}
+
+#[cfg(test)]
+mod tests;

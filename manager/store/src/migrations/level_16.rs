@@ -1,0 +1,88 @@
+//! From level 16 on, all services follow one rule for data, and no object records a level.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use swarm_proto::v1::{MountType, Service, Task, TaskState};
+
+use crate::state::State;
+
+pub(super) const LEVEL: u32 = 16;
+
+/// Changes no version and sends no event, because no spec changes and no task is replaced.
+pub(super) fn migrate(state: &mut State) {
+    let objects = &mut state.objects;
+    rewrite(
+        &mut objects.clusters,
+        |cluster| cluster.encrypt_when_exposed,
+        |cluster| cluster.encrypt_when_exposed = false,
+    );
+    rewrite(
+        &mut objects.services,
+        may_have_unbound_directories,
+        |service| {
+            service.directories_unknown = true;
+        },
+    );
+    rewrite(
+        &mut objects.services,
+        |it| it.protects_mounts || it.binds_directories || it.keeps_data,
+        clear_flags,
+    );
+    rewrite(
+        &mut objects.tasks,
+        |task| task.state() < TaskState::Assigned && !task.service_id.is_empty(),
+        |task| {
+            task.binds_directories = true;
+            task.keeps_data = true;
+        },
+    );
+    // Such a task has bound only the directories over a `VOLUME`. The leader binds the others.
+    rewrite(
+        &mut objects.tasks,
+        |task| task.binds_directories && !task.keeps_data,
+        |task| task.binds_directories = false,
+    );
+    rewrite(
+        &mut objects.tasks,
+        |task| task.networks.iter().any(|it| it.level != 0),
+        |task: &mut Task| task.networks.iter_mut().for_each(|it| it.level = 0),
+    );
+    rewrite(
+        &mut objects.nodes,
+        |node| node.ingress.iter().any(|it| it.level != 0),
+        |node| node.ingress.iter_mut().for_each(|it| it.level = 0),
+    );
+}
+
+/// Whether the service has no replicas, and has not bound all its directories while it had some.
+pub(super) fn may_have_unbound_directories(service: &Service) -> bool {
+    let spec = service.spec.as_ref();
+    let mut mounts = spec
+        .iter()
+        .flat_map(|it| &it.task)
+        .flat_map(|it| it.mounts());
+    !(service.binds_directories && service.keeps_data)
+        && spec.and_then(|it| it.replicated()?.replicas) == Some(0)
+        && mounts.any(|it| it.r#type() == MountType::Bind && !it.read_only)
+}
+
+pub(super) fn clear_flags(service: &mut Service) {
+    service.protects_mounts = false;
+    service.binds_directories = false;
+    service.keeps_data = false;
+}
+
+fn rewrite<K: Ord + Clone, T: Clone>(
+    table: &mut OrdMap<K, Arc<T>>,
+    is_old: impl Fn(&T) -> bool,
+    convert: impl Fn(&mut T),
+) {
+    for (id, object) in table.clone() {
+        if is_old(&object) {
+            let mut new = T::clone(&object);
+            convert(&mut new);
+            table.insert(id, Arc::new(new));
+        }
+    }
+}
