@@ -229,6 +229,7 @@ impl Control {
         let state = self.state().await?;
         let id = service_id(&state, &request.r#ref)?;
         let name = state.service(&id).map_or("", |service| service.name());
+        first_start::check_removal(&state, name)?;
         let warnings = routes::review(&state, name, None)?;
         let service = state.service(&id);
         let released = service.map(|it| kept::release_of_double(&state, it));
@@ -276,7 +277,7 @@ pub(super) fn creation(
         spec: Some(spec),
         ..Service::default()
     };
-    new.flag_data_rule(state.feature_level());
+    first_start::settle(state, &mut new)?;
     Ok((new, network))
 }
 
@@ -335,8 +336,7 @@ pub(super) fn change(
         update_status: status_after_change(old.update_status, only_scaled),
         ..old
     };
-    first_start::settle(state, &mut new)
-        .map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
+    first_start::settle(state, &mut new)?;
     Ok((new, network))
 }
 

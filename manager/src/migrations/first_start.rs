@@ -3,6 +3,7 @@
 use swarm_proto::level::{Gate, UpgradeNeeded};
 use swarm_proto::v1::Service;
 use swarm_store::State;
+use tonic::Status;
 
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
 use crate::volumes::uses;
@@ -11,36 +12,44 @@ use crate::volumes::uses;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(
-        "service {service} had no replicas during the upgrade, so the node that has its data in {path} is unknown: give it a constraint that only that node meets, such as `node.hostname==NODE`, or, if all nodes have the same data there, the mount option `consistency=shared`"
+        "the node that has the service's data in {path} is unknown, because it had no replicas during the upgrade: until one of its tasks has run, it needs a constraint that only that node meets, such as `node.hostname==NODE`, or, if all nodes have the same data there, the mount option `consistency=shared`"
     )]
-    Unplaced { service: String, path: String },
+    Unplaced { path: String },
     #[error(transparent)]
     Upgrade(#[from] UpgradeNeeded),
 }
 
-/// Puts an updated service under today's rule for data. If the nodes of its directories are unknown,
-/// they stay so until one of its tasks has run. `state` has the service as it was.
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Self {
+        Self::failed_precondition(refusal.to_string())
+    }
+}
+
+/// Puts a new or updated service under today's rule for data. `state` precedes that change.
 ///
 /// # Errors
 /// Fails if a replica could start on a node without its data.
 pub(crate) fn settle(state: &State, service: &mut Service) -> Result<(), Refusal> {
-    let has_run = state
-        .tasks_of_service(&service.id)
-        .any(|it| it.binds_directories && it.running_since.is_some());
-    match state.service(&service.id) {
-        Some(old) if state.has_unknown_directories(old) && !has_run => {
-            if uses::slot_count(service) == Some(0) {
-                return Ok(());
-            }
-            check_placed(state, service)?;
-            // Until the raise, nothing would record that a rollback must not remove the remedy.
-            if check_placed(state, old).is_err() {
-                state.allows(Gate::DataRule)?;
-            }
+    if state.is_unplaced(service.name()) {
+        if uses::slot_count(service).is_none_or(|count| count == 0) {
+            return Ok(());
         }
-        _ => service.directories_unknown = false,
+        check_placed(state, service)?;
+        // Until the raise, nothing would record that a rollback must not remove the remedy.
+        let old = state.service(&service.id);
+        if old.is_some_and(|old| check_placed(state, old).is_err()) {
+            state.allows(Gate::DataRule)?;
+        }
     }
     service.flag_data_rule(state.feature_level());
+    Ok(())
+}
+
+/// Fails if the service's removal would hide it from the migration.
+pub(crate) fn check_removal(state: &State, name: &str) -> Result<(), UpgradeNeeded> {
+    if state.is_unplaced(name) {
+        state.allows(Gate::DataRule)?;
+    }
     Ok(())
 }
 
@@ -56,7 +65,6 @@ fn check_placed(state: &State, service: &Service) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::Unplaced {
-        service: service.name().to_owned(),
         path: mount.source.clone(),
     })
 }

@@ -158,7 +158,8 @@ fn a_service_without_replicas_starts_only_where_its_user_says() {
             let outcome = first_start::settle(&state, &mut service);
             outcome.map(|()| service).map_err(|it| it.to_string())
         };
-        assert!(state.has_unknown_directories(&settled(stored.clone()).unwrap()));
+        let unchanged = update(settled(stored.clone()).unwrap());
+        assert!(commit(&state, state.feature_level(), [unchanged]).is_unplaced("db"));
         let mut started = scaled(stored.clone(), 1);
         let mistyped = constrained(started.clone(), "node.hostname==m2");
         for refused in [started.clone(), scaled(stored, 2), mistyped] {
@@ -193,7 +194,28 @@ fn a_rollback_keeps_the_constraint_of_a_first_start_until_a_task_has_run() {
     };
     assert!(matches!(roll_back(&state), Err(Obstacle::Refused(it)) if it.contains("is unknown")));
     let running = commit(&state, LEVEL, [report("t2", TaskState::Running, 2)]);
-    assert!(!roll_back(&running).unwrap().directories_unknown);
+    assert!(roll_back(&running).is_ok() && !running.is_unplaced("db"));
+}
+
+#[test]
+fn a_service_without_replicas_is_still_unplaced_when_it_is_created_again() {
+    let unraised = without_replicas();
+    let refusal = first_start::check_removal(&unraised, "db").unwrap_err();
+    assert!(refusal.to_string().contains("finish the upgrade"));
+    let state = upgraded(&unraised);
+    first_start::check_removal(&state, "db").unwrap();
+    let removed = [
+        remove(ObjectKind::Service, &with_directory().id),
+        update(Cluster {
+            unplaced_services: Vec::new(),
+            ..Cluster::clone(state.cluster().unwrap())
+        }),
+    ];
+    let state = commit(&state, LEVEL, removed);
+    let refusal = first_start::settle(&state, &mut with_directory()).unwrap_err();
+    assert!(refusal.to_string().contains("/srv/db is unknown"));
+    let mut pinned = constrained(with_directory(), "node.hostname==n2");
+    first_start::settle(&state, &mut pinned).unwrap();
 }
 
 #[test]

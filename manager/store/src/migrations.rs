@@ -12,8 +12,9 @@ mod level_16;
 pub(crate) mod numeric_cursors;
 pub(crate) mod old_rules;
 
-use swarm_proto::v1::Service;
+use swarm_proto::v1::{Cluster, Task};
 
+use crate::draft::Draft;
 use crate::state::State;
 
 /// The last level that a transaction derived from its fields. Up to it, any entry raises the
@@ -36,11 +37,33 @@ pub(crate) fn raise(state: &mut State, level: u32) {
 }
 
 impl State {
-    /// Whether the service has `directories_unknown`, or will get it when the level is raised.
+    /// Whether this name is in `Cluster::unplaced_services`, or will be when the level is raised.
     #[must_use]
-    pub fn has_unknown_directories(&self, service: &Service) -> bool {
-        service.directories_unknown
-            || (self.level < level_16::LEVEL && level_16::may_have_unbound_directories(service))
+    pub fn is_unplaced(&self, service_name: &str) -> bool {
+        if self.level < level_16::LEVEL {
+            let service = self.service_by_name(service_name);
+            return service.is_some_and(|it| level_16::is_unplaced(it));
+        }
+        let mut names = self
+            .cluster()
+            .into_iter()
+            .flat_map(|it| &it.unplaced_services);
+        names.any(|name| name == service_name)
+    }
+}
+
+/// Drops the service of a task that has begun to run from `Cluster::unplaced_services`.
+pub(crate) fn note_run(draft: &mut Draft, task: &Task) {
+    let name = task.service_name();
+    if let Some(cluster) = draft.state.cluster()
+        && cluster.unplaced_services.iter().any(|it| it == name)
+        && task.binds_directories
+        && task.slot != 0
+    {
+        let mut cluster = Cluster::clone(cluster);
+        cluster.unplaced_services.retain(|it| it != name);
+        cluster.meta = draft.updated_meta(&cluster.meta);
+        draft.put(cluster);
     }
 }
 

@@ -20,7 +20,7 @@ use crate::allocator::{Exhausted, Waiter};
 use crate::draft::addresses::wants_addresses;
 use crate::draft::{Draft, Kind};
 use crate::index::{add_to_index, remove_from_index};
-use crate::migrations::old_rules;
+use crate::migrations::{self, old_rules};
 use crate::objects::after;
 use crate::ports::ingress_of;
 use crate::rejection::{not_found, reject};
@@ -398,6 +398,9 @@ impl Draft {
                 self.complete_hook(&old);
             }
             let runs = reported.state() == TaskState::Running;
+            if runs && old.running_since.is_none() {
+                migrations::note_run(self, &old);
+            }
             let accepts = reported.listening() >= Listening::Accepts;
             let was_waiting = old
                 .status

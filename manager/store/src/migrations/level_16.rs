@@ -17,12 +17,12 @@ pub(super) fn migrate(state: &mut State) {
         |cluster| cluster.encrypt_when_exposed,
         |cluster| cluster.encrypt_when_exposed = false,
     );
+    let unplaced = objects.services.values().filter(|it| is_unplaced(it));
+    let unplaced: Vec<String> = unplaced.map(|it| it.name().to_owned()).collect();
     rewrite(
-        &mut objects.services,
-        may_have_unbound_directories,
-        |service| {
-            service.directories_unknown = true;
-        },
+        &mut objects.clusters,
+        |_| !unplaced.is_empty(),
+        |cluster| cluster.unplaced_services.clone_from(&unplaced),
     );
     rewrite(
         &mut objects.services,
@@ -56,7 +56,7 @@ pub(super) fn migrate(state: &mut State) {
 }
 
 /// Whether the service has no replicas, and has not bound all its directories while it had some.
-pub(super) fn may_have_unbound_directories(service: &Service) -> bool {
+pub(super) fn is_unplaced(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     let mut mounts = spec
         .iter()

@@ -13,6 +13,7 @@ use super::files::before_file;
 use super::services::with_names;
 use super::{DesiredStack, Planner, belongs};
 use crate::control::held;
+use crate::migrations::first_start;
 use crate::volumes::overlap::common_data;
 use crate::volumes::{data_rule, kept, rivals};
 
@@ -49,6 +50,7 @@ impl Planner<'_> {
             let is_ours = belongs(spec.annotations.as_ref(), self.stack);
             if is_ours && wanted.should_remove(ObjectKind::Service, old.name()) {
                 self.check_rename(&old, wanted)?;
+                first_start::check_removal(&self.state, old.name())?;
                 for (new, _) in self.successors(&old, wanted) {
                     let left = kept::left_by(&self.state, &old, new.name());
                     self.planned.warnings.extend(left);
