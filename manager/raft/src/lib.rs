@@ -24,6 +24,8 @@ mod service;
 mod snapshot;
 mod snapshot_policy;
 mod state_machine;
+#[cfg(test)]
+mod stored_tests;
 mod timing;
 mod transport;
 mod types;
