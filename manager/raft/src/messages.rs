@@ -52,14 +52,14 @@ pub(crate) enum AppendResponse {
 }
 
 impl AppendResponse {
-    /// `last` is the request's last entry. A leader of an earlier release accepts no hint.
-    pub fn new(result: AppendResult<TypeConfig>, last: Option<LogId>, accepts_hint: bool) -> Self {
+    /// `last` is the request's last entry.
+    pub fn new(result: AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
         match result {
             Ok(matching) if matching == last => Self::Success,
             Ok(matching) => Self::PartialSuccess(matching),
-            Err(AppendError::Conflict { log_id: _, hint }) => hint
-                .filter(|_| accepts_hint)
-                .map_or(Self::Conflict, |hint| Self::HintedConflict(hint.log_ids)),
+            Err(AppendError::Conflict { log_id: _, hint }) => {
+                hint.map_or(Self::Conflict, |hint| Self::HintedConflict(hint.log_ids))
+            }
             Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
         }
     }
@@ -110,10 +110,10 @@ mod tests {
             let hint = has_hint.then(|| ConflictHint::new(vec![end]));
             Err(AppendError::Conflict { log_id, hint })
         };
-        for accepts_hint in [false, true] {
-            let response = AppendResponse::new(conflict(true), Some(log_id), accepts_hint);
+        for has_hint in [false, true] {
+            let response = AppendResponse::new(conflict(has_hint), Some(log_id));
             let result = response.into_result(Some(log_id), Some(log_id));
-            assert_eq!(result, Some(conflict(accepts_hint)));
+            assert_eq!(result, Some(conflict(has_hint)));
         }
         assert_eq!(AppendResponse::Conflict.into_result(None, None), None);
     }

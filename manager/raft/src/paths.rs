@@ -242,7 +242,7 @@ mod tests {
         let Leader(mut paths, mut now) = Leader::on_a_lan();
         let leases = [80_u32, 85, 140, 80, 2000].map(|gap| {
             now += MS * gap;
-            // An older release sends no measurements.
+            // The leader has no measurements yet.
             paths.adopt(2, Duration::ZERO, Duration::ZERO, now);
             paths.granted_lease().as_millis()
         });
@@ -263,6 +263,10 @@ mod tests {
         assert_eq!(paths.granted_lease(), LEASE_MAX);
         assert_eq!(paths.stretch(MS, now + FORGOTTEN_AFTER), MS);
         paths.adopt(2, Duration::ZERO, Duration::ZERO, now);
-        assert_eq!(paths.granted_lease(), MS * 200, "an older release leads");
+        assert_eq!(
+            paths.granted_lease(),
+            MS * 200,
+            "the leader has no measurements"
+        );
     }
 }

@@ -125,7 +125,6 @@ impl RaftService {
     async fn append(&self, message: RaftMessage) -> Result<Response<RaftMessage>, Status> {
         let received = Instant::now();
         let (from, is_pipelined) = (message.from, message.pipelined);
-        let accepts_hint = message.accepts_conflict_hint;
         let round_trip = Duration::from_micros(message.round_trip_micros);
         let lease = Duration::from_micros(message.lease_micros);
         let rpc: AppendEntriesRequest<TypeConfig> = self.decoded(&message)?;
@@ -151,7 +150,7 @@ impl RaftService {
         if let Ok(Ok(_) | Err(AppendError::Conflict { .. })) = result {
             self.group.record_leader_contact();
         }
-        let response = result.map(|result| AppendResponse::new(result, last, accepts_hint));
+        let response = result.map(|result| AppendResponse::new(result, last));
         self.response(received, response)
     }
 

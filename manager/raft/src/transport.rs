@@ -248,7 +248,6 @@ impl Remote {
             + MIB_SENT_MAX.mul_f64(bytes as f64 / (1 << 20) as f64);
         let call = self.call(self.lane, within, &rpc, |mut message| {
             message.pipelined = pipelined;
-            message.accepts_conflict_hint = true;
             pool.clone().append(self.addr(), self.lane, message)
         });
         let call = async {

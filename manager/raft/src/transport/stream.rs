@@ -1,8 +1,8 @@
 //! Sends entries and heartbeats over one long-lived gRPC stream per follower and lane.
 //!
 //! A unary call costs both sides its headers, its trailers and a task. A stream is opened only after
-//! the follower has said in a unary response that it accepts one. Whenever there is none, as for an
-//! older manager or after an error, requests are unary.
+//! the follower has said in a unary response that it accepts one. Whenever there is none, as
+//! after an error, requests are unary.
 
 use std::collections::HashMap;
 use std::sync::Arc;
