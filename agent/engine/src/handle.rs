@@ -33,6 +33,7 @@ use crate::error::{ContainerError, ErrorKind};
 use crate::events::{EventKind, EventLog, Events};
 use crate::execs::Execs;
 use crate::machine::{Request, StopParams};
+use crate::migrations;
 use crate::networks::Networks;
 use crate::pending_request::PendingRequest;
 use crate::registry::{Registry, Snapshot};
@@ -117,8 +118,9 @@ impl Containers {
         } = config;
         let records = data_dir.join("containers");
         let open = |kind: &str| records.join(kind);
-        let (store, containers) =
+        let (store, mut containers) =
             RecordStore::open(open("containers"), disk.clone(), threads).await?;
+        migrations::containers(&mut containers);
         let index = RecordStore::open(open("volumes"), disk.clone(), threads).await?;
         let removed = RecordStore::open(open("removed-volumes"), disk.clone(), threads).await?;
         let (network_store, networks) = RecordStore::open(open("networks"), disk, threads).await?;

@@ -24,6 +24,7 @@ mod host_resolver;
 mod link;
 mod links;
 mod machine;
+mod migrations;
 mod namespaces;
 mod networks;
 mod ownership;

@@ -240,14 +240,7 @@ pub(crate) fn link_target<'a>(
     link: Link<'_>,
 ) -> Option<&'a ContainerView> {
     let by_id = all.iter().find(|view| view.container.id == link.id);
-    let by_name = || all.iter().find(|view| view.container.name == link.name);
-    // Older records may have a Docker ID or its prefix in place of the name.
-    let by_prefix = || {
-        let is_short_id = link.id.is_empty() && !link.name.is_empty();
-        all.iter()
-            .find(|view| is_short_id && view.docker_id.starts_with(link.name))
-    };
-    by_id.or_else(by_name).or_else(by_prefix)
+    by_id.or_else(|| all.iter().find(|view| view.container.name == link.name))
 }
 
 #[cfg(test)]

@@ -306,6 +306,7 @@ fn a_record_without_a_list_of_named_volumes_is_judged_by_its_request() {
     let mut container = with_mount("old", MountType::Volume, "0123abcd").container;
     assert_eq!(volume_removal::unnamed_volumes(&container), ["0123abcd"]);
     container.docker_config = json!({ "HostConfig": { "Binds": ["0123abcd:/data"] } }).to_string();
+    crate::migrations::containers(std::slice::from_mut(&mut container));
     assert!(volume_removal::unnamed_volumes(&container).is_empty());
 }
 

@@ -174,9 +174,6 @@ pub(crate) async fn remove_anonymous(shared: &Shared, names: &[String], containe
 /// Returns the container's volumes that the user did not specify by name.
 pub(crate) fn unnamed_volumes(container: &Container) -> Vec<String> {
     let named: BTreeSet<&str> = container.named_volumes.iter().map(String::as_str).collect();
-    // Records from an older swarmd (feature level 7) lack `named_volumes`, so also look for the
-    // name in the container's original create request.
-    let is_named = |name: &str| named.contains(name) || container.docker_config.contains(name);
-    let unnamed = volumes_of(container).filter(|name| !is_named(name));
+    let unnamed = volumes_of(container).filter(|name| !named.contains(name));
     unnamed.map(str::to_owned).collect()
 }

@@ -55,6 +55,7 @@ pub(crate) use self::rules::{LOCAL, in_use, is_plain, is_prunable, retained_for}
 pub use self::standby::{Ending, StandbyLease};
 use self::tombstones::Tombstones;
 use crate::error::ContainerError;
+use crate::migrations;
 use crate::store::RecordStore;
 
 /// Directory of the staged copies. It cannot clash with a volume, because no volume name starts
@@ -168,14 +169,10 @@ impl Volumes {
     fn load(&self, name: &str) -> Result<()> {
         let dir = self.directory(name);
         match (dir.read(), self.last_known(name)) {
-            // An older swarmd has run meanwhile. It changes only the index, and drops the identity.
             (Ok(Some(volume)), Some(indexed))
-                if indexed.identity.is_empty() && indexed.ownership != volume.ownership =>
+                if let Some(owned) = migrations::with_indexed_owners(&volume, &indexed) =>
             {
-                self.record(&Volume {
-                    ownership: indexed.ownership,
-                    ..volume
-                })
+                self.record(&owned)
             }
             (Ok(Some(volume)), _) => {
                 self.update_index(&volume);

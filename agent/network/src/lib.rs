@@ -49,6 +49,7 @@ mod ingress;
 mod interfaces;
 pub mod kernel;
 mod mesh;
+mod migrations;
 mod model;
 mod naming;
 mod overlay;

@@ -74,7 +74,7 @@ impl Tunnel {
     /// Loads the keys. `dir`, which only root may access, is for the sockets of the helper `exe`.
     pub fn open(dir: &Path, key_file: PathBuf, exe: PathBuf) -> Self {
         Self {
-            keys: Keys::open(key_file, dir.join("keys")),
+            keys: Keys::open(key_file, crate::migrations::former_key_file(dir)),
             dialer: Dialer::default(),
             detours: Detours::default(),
             relay: Relay::default(),

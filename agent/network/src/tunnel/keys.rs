@@ -64,7 +64,7 @@ impl Stored {
 /// The key in use, and the next one.
 pub struct Keys {
     file: PathBuf,
-    /// The file of release 0.6.0, in the run directory. It stays until the key changes, so that a
+    /// The previous release's file. It stays until the key changes, so that a
     /// failed upgrade returns to the same key.
     former_file: PathBuf,
     stored: Stored,

@@ -10,6 +10,7 @@ use swarm_proto::defaults::INGRESS_LINK as INGRESS;
 use crate::host::family::Family;
 use crate::host::marks;
 use crate::host::route::{Link, ListedRule, Mac, NextHop, RoutingRule};
+use crate::migrations;
 
 /// The number of direct routes, and of routes through routers, that are kept for each interface.
 /// The shortest prefixes are kept.
@@ -142,12 +143,10 @@ pub fn is_own_table(table: u32) -> bool {
     TABLES.contains(&table)
 }
 
-/// Also matches `iif swarm_ingress lookup main` without a mark, which earlier releases installed.
 fn is_own_rule(rule: &ListedRule) -> bool {
     let is_for_the_mesh = rule.arrives_by.as_deref() == Some(INGRESS) && rule.table == MAIN;
-    let is_ours = rule
-        .marked
-        .map_or(rule.priority == 100, |mark| mark == marks::UNRECORDED);
+    let is_ours =
+        rule.marked == Some(marks::UNRECORDED) || migrations::is_unmarked_ingress_rule(rule);
     is_own_table(rule.table) || (is_for_the_mesh && is_ours)
 }
 
