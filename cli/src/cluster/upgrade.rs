@@ -135,7 +135,8 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
         show_changes(daemon, is_json).await?;
     }
     let targets: Vec<_> = nodes.iter().zip(builds.iter().map(|it| it.level)).collect();
-    plan::check(&all, &targets, info.feature_level).map_err(unchanged)?;
+    plan::check(&all, &targets, info.feature_level)
+        .map_err(|refusal| unchanged(refusal.to_string()))?;
     let rollout = Rollout {
         daemon,
         local_node_id: info.node_id,

@@ -142,8 +142,7 @@ impl Service {
             builds.prune(&self.process.build)?;
             let file = self.download(first, rest).await?;
             check_build(level_of(&file).await?, self.cluster_level().await)?;
-            let checked = check_config(&file, &self.config).await;
-            checked.map_err(Status::failed_precondition)?;
+            check_config(&file, &self.config).await?;
             (file, path)
         };
         let dir = path.parent().unwrap_or(&path);
@@ -250,7 +249,7 @@ async fn level_of(program: &Path) -> Result<u32, Status> {
 }
 
 /// Checks that the swarmd `program` accepts the configuration.
-async fn check_config(program: &Path, config: &Path) -> Result<(), String> {
+async fn check_config(program: &Path, config: &Path) -> Result<(), Status> {
     run(
         program,
         &[
@@ -261,7 +260,11 @@ async fn check_config(program: &Path, config: &Path) -> Result<(), String> {
     )
     .await
     .map(drop)
-    .map_err(|why| format!("the new swarmd does not accept the node's settings: {why}"))
+    .map_err(|why| {
+        Status::failed_precondition(format!(
+            "the new swarmd does not accept the node's settings: {why}"
+        ))
+    })
 }
 
 /// Removes the kernel state that the build of `trial` is too old to manage. If the trial fails,

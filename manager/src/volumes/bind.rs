@@ -78,16 +78,16 @@ impl Bind {
         state: &'a State,
         node: &Node,
     ) -> Option<&'a VolumeDetails> {
+        if self.copy.is_some() {
+            return None;
+        }
         let task = state.task(&self.task_id)?;
         let mount = uses::mounts_of(task, node, &self.name).next()?;
         let mut known = definitions(state, &self.name)
             .filter(|volume| is_undefined(mount, volume) && may_mount(task, mount, volume));
         let first = known.next()?;
         let own = known.find(|it| it.is_bound_to(task.service_name(), task.slot));
-        own.unwrap_or(first)
-            .details
-            .as_ref()
-            .filter(|_| self.copy.is_none())
+        own.unwrap_or(first).details.as_ref()
     }
 
     /// See `BindVolumeResponse::is_recent`.

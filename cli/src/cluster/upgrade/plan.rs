@@ -31,16 +31,38 @@ pub fn sort<T>(items: &mut [T], node_of: impl Fn(&T) -> &Node) {
     });
 }
 
+/// Why an upgrade cannot begin. Each variant has the hostname of the node concerned.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error(
+        "manager {0} is older than {PREVIOUS_RELEASE}, and a live upgrade cannot skip a release: {advice}",
+        advice = jump_advice()
+    )]
+    ManagerTooOld(String),
+    #[error(
+        "this build is more than one release ahead of manager {0}: install its `swarm` command, which explains the steps"
+    )]
+    BuildTooNew(String),
+    #[error(
+        "swarmd on {0} is too old for this command: replace its binary manually and restart it"
+    )]
+    NoUpgradeApi(String),
+    #[error(
+        "manager {name} cannot run this build, because its feature level {level} is below the cluster's ({cluster_level}): install a later release"
+    )]
+    Downgrade {
+        name: String,
+        level: u32,
+        cluster_level: u32,
+    },
+}
+
 /// Fails if a new build cannot run in the cluster of `all` nodes, or a node cannot install it.
-pub fn check(all: &[Node], targets: &[Target<'_>], cluster_level: u32) -> Result<(), String> {
+pub fn check(all: &[Node], targets: &[Target<'_>], cluster_level: u32) -> Result<(), Refusal> {
     if targets.iter().any(|(_, level)| *level >= Some(LEVEL))
         && let Some(old) = all.iter().find(|it| is_manager(it) && it.is_too_old())
     {
-        return Err(format!(
-            "manager {} is older than {PREVIOUS_RELEASE}, and a live upgrade cannot skip a release: {}",
-            old.hostname(),
-            jump_advice()
-        ));
+        return Err(Refusal::ManagerTooOld(old.hostname().to_owned()));
     }
     let newest = targets.iter().filter_map(|(_, level)| *level).max();
     let is_skipped = |it: &&Node| {
@@ -48,24 +70,21 @@ pub fn check(all: &[Node], targets: &[Target<'_>], cluster_level: u32) -> Result
             .is_some_and(|own| Some(own + 1) < newest)
     };
     if let Some(old) = all.iter().filter(|it| is_manager(it)).find(is_skipped) {
-        return Err(format!(
-            "this build is more than one release ahead of manager {}: install its `swarm` command, which explains the steps",
-            old.hostname()
-        ));
+        return Err(Refusal::BuildTooNew(old.hostname().to_owned()));
     }
     for &(node, level) in targets {
         let name = node.hostname();
         // The first release reports no level, and has no upgrade API.
         if node.is_too_old() && node.description.iter().any(|it| it.feature_level == 0) {
-            return Err(format!(
-                "swarmd on {name} is too old for this command: replace its binary manually and restart it"
-            ));
+            return Err(Refusal::NoUpgradeApi(name.to_owned()));
         }
         // The node itself checks a build that declares no level, when it is uploaded.
         if let Some(level) = level.filter(|level| is_manager(node) && *level < cluster_level) {
-            return Err(format!(
-                "manager {name} cannot run this build, because its feature level {level} is below the cluster's ({cluster_level}): install a later release"
-            ));
+            return Err(Refusal::Downgrade {
+                name: name.to_owned(),
+                level,
+                cluster_level,
+            });
         }
     }
     Ok(())
@@ -127,7 +146,9 @@ mod tests {
     fn a_manager_that_is_too_old_prevents_only_a_jump() {
         let all = [node("leader", PREVIOUS - 1), node("w1", PREVIOUS - 1)];
         for target in &all {
-            let refusal = check(&all, &[(target, Some(LEVEL))], PREVIOUS - 1).unwrap_err();
+            let refusal = check(&all, &[(target, Some(LEVEL))], PREVIOUS - 1)
+                .unwrap_err()
+                .to_string();
             assert!(refusal.ends_with(&jump_advice()), "{refusal}");
             assert_eq!(check(&all, &[(target, None)], PREVIOUS - 1), Ok(()));
         }
@@ -140,14 +161,24 @@ mod tests {
             check(&all, &[(&all[1], Some(LEVEL))], PREVIOUS)
         };
         assert_eq!(check_worker(PREVIOUS - 3), Ok(()));
-        assert!(check_worker(0).unwrap_err().contains("manually"));
+        assert!(
+            check_worker(0)
+                .unwrap_err()
+                .to_string()
+                .contains("manually")
+        );
     }
 
     #[test]
     fn only_a_worker_may_get_a_build_below_the_clusters_level() {
         let all = [node("leader", LEVEL + 1), node("w1", LEVEL + 1)];
         let check_node = |node| check(&all, &[(node, Some(LEVEL))], LEVEL + 1);
-        assert!(check_node(&all[0]).unwrap_err().contains("below"));
+        assert!(
+            check_node(&all[0])
+                .unwrap_err()
+                .to_string()
+                .contains("below")
+        );
         assert_eq!(check_node(&all[1]), Ok(()));
     }
 

@@ -58,7 +58,7 @@ fn binds(state: &State, found: &mut Findings) {
 }
 
 pub(super) fn check(state: &State, found: &mut Findings) {
-    let Some(cluster) = state.cluster().filter(|_| !state.is_rehearsal()) else {
+    let Some(cluster) = state.cluster().filter(|it| !it.rehearsal) else {
         return;
     };
     let mut lacking = Vec::new();

@@ -27,7 +27,10 @@ impl<'a> History<'a> {
         if !has_volumes(next) && !has_directories && !next.may_keep_volumes() {
             return Self(slots);
         }
-        for task in state.tasks_of_service(&next.service_id) {
+        for task in state
+            .tasks_of_service(&next.service_id)
+            .filter(|it| it.slot != 0)
+        {
             // A task that was never healthy may also have written to its volumes.
             let has_begun = [TaskState::Starting, TaskState::Complete, TaskState::Failed];
             let since = match &task.running_since {
@@ -35,7 +38,7 @@ impl<'a> History<'a> {
                 None if has_begun.contains(&task.state()) => created_at(task),
                 None => continue,
             };
-            let Some(node) = state.node(&task.node_id).filter(|_| task.slot != 0) else {
+            let Some(node) = state.node(&task.node_id) else {
                 continue;
             };
             let last = slots.entry(task.slot).or_insert((since, task, node));
