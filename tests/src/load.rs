@@ -133,10 +133,12 @@ pub fn container_pid(cluster: &Cluster, host: &str, task: &str) -> Result<String
         .find(|line| line.name == task)
         .context("no such task")?
         .id;
-    // The sandbox is named after the task, and every process in it belongs to the container.
+    // The sandbox is named after the task, and every process in it belongs to the container. PIDs wrap
+    // around, so the first process is the one that has PID 1 in its namespace.
     let script = format!(
         "want=$(stat -Lc %i /run/swarm/netns/{id}); for p in /proc/[0-9]*; do \
-           [ \"$(stat -Lc %i $p/ns/net 2>/dev/null)\" = \"$want\" ] && basename $p; done | sort -n | head -n 1"
+           [ \"$(stat -Lc %i $p/ns/net 2>/dev/null)\" = \"$want\" ] && \
+           grep -qs '^NSpid:.*[[:space:]]1$' $p/status && basename $p; done | head -n 1"
     );
     let pid = cluster.host_sh(host, &script)?.trim().to_owned();
     ensure!(!pid.is_empty(), "no process in the sandbox of {task}");
