@@ -15,7 +15,7 @@ pub(super) fn cluster(cluster: &mut Cluster) {
     }
     cluster.unlock_key.clear();
     cluster.notifications = None;
-    cluster.unplaced_services.clear();
+    cluster.unplaced_directories.clear();
     cluster
         .spec
         .iter_mut()

@@ -229,9 +229,11 @@ impl Control {
         let state = self.state().await?;
         let id = service_id(&state, &request.r#ref)?;
         let name = state.service(&id).map_or("", |service| service.name());
-        first_start::check_removal(&state, name)?;
         let warnings = routes::review(&state, name, None)?;
         let service = state.service(&id);
+        if let Some(service) = service {
+            first_start::check_removal(&state, service)?;
+        }
         let released = service.map(|it| kept::release_of_double(&state, it));
         self.write(vec![remove(ObjectKind::Service, &id, request.version)])
             .await?;

@@ -1,10 +1,11 @@
-//! The first start of a service that had no replicas when it was migrated. Pure.
+//! The first start of a service whose directories no task has shown to the migration. Pure.
 
 use swarm_proto::level::{Gate, UpgradeNeeded};
-use swarm_proto::v1::Service;
+use swarm_proto::v1::{Mount, Service};
 use swarm_store::State;
 use tonic::Status;
 
+use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
 use crate::volumes::uses;
 
@@ -30,34 +31,50 @@ impl From<Refusal> for Status {
 /// # Errors
 /// Fails if a replica could start on a node without its data.
 pub(crate) fn settle(state: &State, service: &mut Service) -> Result<(), Refusal> {
-    if state.is_unplaced(service.name()) {
-        if uses::slot_count(service).is_none_or(|count| count == 0) {
-            return Ok(());
-        }
+    let old = state.service(&service.id);
+    let count = uses::slot_count(service);
+    if old.is_some_and(|old| count < uses::slot_count(old) && has_unbound_data(state, old)) {
+        state.allows(Gate::DataRule)?;
+    }
+    if count.is_some_and(|count| count > 0) {
         check_placed(state, service)?;
-        // Until the raise, nothing would record that a rollback must not remove the remedy.
-        let old = state.service(&service.id);
-        if old.is_some_and(|old| check_placed(state, old).is_err()) {
-            state.allows(Gate::DataRule)?;
-        }
+    }
+    // Until the raise, only the stored spec shows that the directories are unplaced.
+    if old.is_some_and(|old| unplaced_mount(state, old).is_some()) {
+        state.allows(Gate::DataRule)?;
     }
     service.flag_data_rule(state.feature_level());
     Ok(())
 }
 
-/// Fails if the service's removal would hide it from the migration.
-pub(crate) fn check_removal(state: &State, name: &str) -> Result<(), UpgradeNeeded> {
-    if state.is_unplaced(name) {
+/// Fails if the service's removal would hide its directories from the migration.
+pub(crate) fn check_removal(state: &State, service: &Service) -> Result<(), UpgradeNeeded> {
+    if unplaced_mount(state, service).is_some() {
         state.allows(Gate::DataRule)?;
     }
     Ok(())
 }
 
+/// Whether a task has data in a directory that only the migration will record.
+fn has_unbound_data(state: &State, service: &Service) -> bool {
+    let mut tasks = state.tasks_of_service(&service.id).filter(|it| is_live(it));
+    tasks.any(|task| {
+        let mut directories = task.directories();
+        !(task.binds_directories && task.keeps_data)
+            && directories.any(|it| it.is_data_directory(task.mount_facts()))
+    })
+}
+
+fn unplaced_mount<'a>(state: &State, service: &'a Service) -> Option<&'a Mount> {
+    let mut mounts = service.task_spec()?.mounts().iter();
+    mounts.find(|it| it.is_data_directory(None) && state.is_unplaced(service.name(), it))
+}
+
 fn check_placed(state: &State, service: &Service) -> Result<(), Refusal> {
-    let first = next_task(service, 1);
-    let Some(mount) = first.directories().find(|it| it.is_data_directory(None)) else {
+    let Some(mount) = unplaced_mount(state, service) else {
         return Ok(());
     };
+    let first = next_task(service, 1);
     let may_run_on = uses::may_run_on(&first);
     if state.nodes().filter(|node| may_run_on(node)).count() == 1
         || matches!(affinity(state, &first), Affinity::Node(_))

@@ -158,8 +158,6 @@ fn a_service_without_replicas_starts_only_where_its_user_says() {
             let outcome = first_start::settle(&state, &mut service);
             outcome.map(|()| service).map_err(|it| it.to_string())
         };
-        let unchanged = update(settled(stored.clone()).unwrap());
-        assert!(commit(&state, state.feature_level(), [unchanged]).is_unplaced("db"));
         let mut started = scaled(stored.clone(), 1);
         let mistyped = constrained(started.clone(), "node.hostname==m2");
         for refused in [started.clone(), scaled(stored, 2), mistyped] {
@@ -167,7 +165,7 @@ fn a_service_without_replicas_starts_only_where_its_user_says() {
         }
         let pinned = constrained(started.clone(), "node.hostname==n2");
         mounts(&mut started)[0].shared = true;
-        for placed in [pinned, started] {
+        for placed in [scaled(with_directory(), 0), pinned, started] {
             match settled(placed) {
                 Ok(_) => assert_eq!(state.feature_level(), LEVEL),
                 Err(refusal) => {
@@ -194,28 +192,51 @@ fn a_rollback_keeps_the_constraint_of_a_first_start_until_a_task_has_run() {
     };
     assert!(matches!(roll_back(&state), Err(Obstacle::Refused(it)) if it.contains("is unknown")));
     let running = commit(&state, LEVEL, [report("t2", TaskState::Running, 2)]);
-    assert!(roll_back(&running).is_ok() && !running.is_unplaced("db"));
+    assert!(roll_back(&running).is_ok());
 }
 
 #[test]
-fn a_service_without_replicas_is_still_unplaced_when_it_is_created_again() {
+fn an_unplaced_directory_outlives_its_service_and_its_mount() {
     let unraised = without_replicas();
-    let refusal = first_start::check_removal(&unraised, "db").unwrap_err();
+    let stored = Service::clone(unraised.service_by_name("db").unwrap());
+    let refusal = first_start::check_removal(&unraised, &stored).unwrap_err();
     assert!(refusal.to_string().contains("finish the upgrade"));
     let state = upgraded(&unraised);
-    first_start::check_removal(&state, "db").unwrap();
-    let removed = [
-        remove(ObjectKind::Service, &with_directory().id),
-        update(Cluster {
-            unplaced_services: Vec::new(),
-            ..Cluster::clone(state.cluster().unwrap())
-        }),
-    ];
-    let state = commit(&state, LEVEL, removed);
-    let refusal = first_start::settle(&state, &mut with_directory()).unwrap_err();
-    assert!(refusal.to_string().contains("/srv/db is unknown"));
-    let mut pinned = constrained(with_directory(), "node.hostname==n2");
-    first_start::settle(&state, &mut pinned).unwrap();
+    first_start::check_removal(&state, &stored).unwrap();
+    let binding = |name: &str, path: &str| {
+        let mut new = service(name, path);
+        mounts(&mut new)[0].set_type(MountType::Bind);
+        new
+    };
+    let is_refused = |state: &State, mut new| first_start::settle(state, &mut new).is_err();
+    assert!(!is_refused(&state, binding("unrelated", "/srv/db")));
+
+    let elsewhere = task("t2", &binding("db", "/srv/other"), 1, "n1");
+    let state = commit(&state, LEVEL, [create(elsewhere)]);
+    let state = commit(&state, LEVEL, [report("t2", TaskState::Running, 2)]);
+    let overwritten = update(Cluster {
+        unplaced_directories: Vec::new(),
+        ..Cluster::clone(state.cluster().unwrap())
+    });
+    let state = commit(
+        &state,
+        LEVEL,
+        [remove(ObjectKind::Service, &stored.id), overwritten],
+    );
+    for name in ["db", "renamed"] {
+        let new = binding(name, "/srv/db/");
+        assert!(is_refused(&state, new.clone()));
+        assert!(!is_refused(&state, constrained(new, "node.hostname==n2")));
+        assert!(!is_refused(&state, binding(name, "/srv/new")));
+    }
+}
+
+#[test]
+fn a_service_keeps_its_replicas_until_the_migration_has_seen_their_directories() {
+    let before = cluster_with(with_directory(), local());
+    let refusal = first_start::settle(&before, &mut scaled(with_directory(), 0)).unwrap_err();
+    assert!(refusal.to_string().contains("finish the upgrade"));
+    first_start::settle(&upgraded(&before), &mut scaled(with_directory(), 0)).unwrap();
 }
 
 #[test]

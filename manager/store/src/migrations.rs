@@ -12,7 +12,9 @@ mod level_16;
 pub(crate) mod numeric_cursors;
 pub(crate) mod old_rules;
 
-use swarm_proto::v1::{Cluster, Task};
+use std::path::Path;
+
+use swarm_proto::v1::{Cluster, Mount, Task, UnplacedDirectory};
 
 use crate::draft::Draft;
 use crate::state::State;
@@ -37,31 +39,42 @@ pub(crate) fn raise(state: &mut State, level: u32) {
 }
 
 impl State {
-    /// Whether this name is in `Cluster::unplaced_services`, or will be when the level is raised.
+    /// Whether the service's mount has a path of `Cluster::unplaced_directories`, or will have one when
+    /// the level is raised.
     #[must_use]
-    pub fn is_unplaced(&self, service_name: &str) -> bool {
+    pub fn is_unplaced(&self, service_name: &str, mount: &Mount) -> bool {
+        let is_meant = |it: &UnplacedDirectory| self.inherits(it, service_name, mount);
         if self.level < level_16::LEVEL {
             let service = self.service_by_name(service_name);
-            return service.is_some_and(|it| level_16::is_unplaced(it));
+            return service
+                .is_some_and(|it| level_16::unplaced_directories(it).iter().any(is_meant));
         }
-        let mut names = self
-            .cluster()
-            .into_iter()
-            .flat_map(|it| &it.unplaced_services);
-        names.any(|name| name == service_name)
+        let cluster = self.cluster();
+        cluster.is_some_and(|it| it.unplaced_directories.iter().any(is_meant))
+    }
+
+    /// Whether the service's mount means the `unplaced` directory. Once the service that had it is
+    /// removed, it is there for any other, as after a rename.
+    fn inherits(&self, unplaced: &UnplacedDirectory, service_name: &str, mount: &Mount) -> bool {
+        let owner = &unplaced.service_name;
+        Path::new(&mount.source) == Path::new(&unplaced.path)
+            && (owner == service_name || self.service_by_name(owner).is_none())
     }
 }
 
-/// Drops the service of a task that has begun to run from `Cluster::unplaced_services`.
+/// Drops the directories of a replica that has begun to run from `Cluster::unplaced_directories`.
 pub(crate) fn note_run(draft: &mut Draft, task: &Task) {
-    let name = task.service_name();
-    if let Some(cluster) = draft.state.cluster()
-        && cluster.unplaced_services.iter().any(|it| it == name)
-        && task.binds_directories
+    let state = &draft.state;
+    let is_placed = |unplaced: &UnplacedDirectory| {
+        let mut mounts = task.spec.iter().flat_map(|it| it.mounts());
+        mounts.any(|it| !it.read_only && state.inherits(unplaced, task.service_name(), it))
+    };
+    if let Some(cluster) = state.cluster()
         && task.slot != 0
+        && cluster.unplaced_directories.iter().any(is_placed)
     {
         let mut cluster = Cluster::clone(cluster);
-        cluster.unplaced_services.retain(|it| it != name);
+        cluster.unplaced_directories.retain(|it| !is_placed(it));
         cluster.meta = draft.updated_meta(&cluster.meta);
         draft.put(cluster);
     }

@@ -27,7 +27,8 @@ impl Kind for Cluster {
         let old = draft.get_checked::<Self>(&self.id, Some(self.version()))?;
         self.meta = draft.updated_meta(&old.meta);
         self.next_raft_id = old.next_raft_id;
-        self.unplaced_services.clone_from(&old.unplaced_services);
+        self.unplaced_directories
+            .clone_from(&old.unplaced_directories);
         address_pools(Some(&self))?;
         if self.encryption != old.encryption {
             draft.spread_encryption(&self);

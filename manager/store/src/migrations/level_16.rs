@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use swarm_proto::v1::{MountType, Service, Task, TaskState};
+use swarm_proto::v1::{MountType, Service, Task, TaskState, UnplacedDirectory};
 
 use crate::state::State;
 
@@ -17,12 +17,12 @@ pub(super) fn migrate(state: &mut State) {
         |cluster| cluster.encrypt_when_exposed,
         |cluster| cluster.encrypt_when_exposed = false,
     );
-    let unplaced = objects.services.values().filter(|it| is_unplaced(it));
-    let unplaced: Vec<String> = unplaced.map(|it| it.name().to_owned()).collect();
+    let services = objects.services.values();
+    let unplaced: Vec<_> = services.flat_map(|it| unplaced_directories(it)).collect();
     rewrite(
         &mut objects.clusters,
         |_| !unplaced.is_empty(),
-        |cluster| cluster.unplaced_services.clone_from(&unplaced),
+        |cluster| cluster.unplaced_directories.clone_from(&unplaced),
     );
     rewrite(
         &mut objects.services,
@@ -55,16 +55,25 @@ pub(super) fn migrate(state: &mut State) {
     );
 }
 
-/// Whether the service has no replicas, and has not bound all its directories while it had some.
-pub(super) fn is_unplaced(service: &Service) -> bool {
+/// Returns the writable bind mounts of a service that has no replicas, and has not bound all its
+/// directories while it had some.
+pub(super) fn unplaced_directories(service: &Service) -> Vec<UnplacedDirectory> {
     let spec = service.spec.as_ref();
-    let mut mounts = spec
+    if (service.binds_directories && service.keeps_data)
+        || spec.and_then(|it| it.replicated()?.replicas) != Some(0)
+    {
+        return Vec::new();
+    }
+    let mounts = spec
         .iter()
         .flat_map(|it| &it.task)
         .flat_map(|it| it.mounts());
-    !(service.binds_directories && service.keeps_data)
-        && spec.and_then(|it| it.replicated()?.replicas) == Some(0)
-        && mounts.any(|it| it.r#type() == MountType::Bind && !it.read_only)
+    let binds = mounts.filter(|it| it.r#type() == MountType::Bind && !it.read_only);
+    let unplaced = binds.map(|mount| UnplacedDirectory {
+        service_name: service.name().to_owned(),
+        path: mount.source.clone(),
+    });
+    unplaced.collect()
 }
 
 pub(super) fn clear_flags(service: &mut Service) {

@@ -50,7 +50,7 @@ impl Planner<'_> {
             let is_ours = belongs(spec.annotations.as_ref(), self.stack);
             if is_ours && wanted.should_remove(ObjectKind::Service, old.name()) {
                 self.check_rename(&old, wanted)?;
-                first_start::check_removal(&self.state, old.name())?;
+                first_start::check_removal(&self.state, &old)?;
                 for (new, _) in self.successors(&old, wanted) {
                     let left = kept::left_by(&self.state, &old, new.name());
                     self.planned.warnings.extend(left);
