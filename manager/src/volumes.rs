@@ -26,6 +26,7 @@ pub(crate) mod options;
 pub mod overlap;
 pub(crate) mod reconciler;
 pub mod record;
+pub(crate) mod refusals;
 pub(crate) mod report;
 pub mod rivals;
 pub mod siblings;
@@ -37,5 +38,4 @@ pub(crate) mod uses;
 pub(crate) mod warnings;
 
 pub use assignments::excluding_service;
-pub use bind::SHARING_REMEDY;
 pub use warnings::awaited;

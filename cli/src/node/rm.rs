@@ -15,8 +15,7 @@ use crate::volume::inventory::{self, slot_names};
 /// Remove one or more nodes from the swarm
 #[derive(clap::Args, Debug)]
 pub struct Rm {
-    /// Force remove a node from the swarm, and give up its volumes: their tasks start with empty
-    /// ones
+    /// Remove a node although it is not down. Its volumes are not given up
     #[arg(short, long)]
     force: bool,
     /// Node names or IDs
@@ -42,7 +41,7 @@ pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
             now: Some(human::now()),
         };
         for volume in volumes.unwrap_or_default() {
-            if let Some(text) = warning(&words, &volume, &id, flags.force) {
+            if let Some(text) = warning(&words, &volume, &id) {
                 output::warn(&text);
             }
         }
@@ -73,7 +72,7 @@ async fn only_on(daemon: &Daemon, id: &str) -> Result<Vec<String>> {
 
 /// Says what the removal of the node with this ID means for the slots of a volume, if anything. `words`
 /// describes the cluster before it.
-fn warning(words: &Wording<'_>, volume: &ClusterVolume, id: &str, force: bool) -> Option<String> {
+fn warning(words: &Wording<'_>, volume: &ClusterVolume, id: &str) -> Option<String> {
     if volume.bindings.is_empty() || volume.scope() != VolumeScope::Local {
         return None;
     }
@@ -89,22 +88,7 @@ fn warning(words: &Wording<'_>, volume: &ClusterVolume, id: &str, force: bool) -
     }
     let forget = format!("give up the data with `swarm volume forget {name} --node {host}`");
     let newest = newest.filter(|it| it.node_id != id);
-    Some(if force {
-        let kept = newest.map(|copy| {
-            format!(
-                "; {} stays. To give it back, follow `swarm status`, or run {} unless the task has started on {}",
-                words.copy(copy),
-                words.command(copy, None),
-                copy.hostname
-            )
-        });
-        let stale = advice::stale_start(words, volume).map(|it| format!(". Note that {it}"));
-        format!(
-            "gave up volume {name} on {host}: {slots} will start without its data{}{}",
-            kept.unwrap_or_default(),
-            stale.unwrap_or_default()
-        )
-    } else if volume.bindings.iter().all(|binding| binding.slot == 0) {
+    Some(if volume.bindings.iter().all(|binding| binding.slot == 0) {
         format!(
             "on a new node called {host}, {slots} will wait for volume {name}: restore it there, or {forget}"
         )
@@ -129,32 +113,22 @@ mod tests {
     use crate::volume::inventory::tests::{inventory, volume};
 
     /// Returns the warning for the removal of `host`. Only h1 and h2 are Ready.
-    fn removing(host: &str, volume: &ClusterVolume, force: bool) -> Option<String> {
+    fn removing(host: &str, volume: &ClusterVolume) -> Option<String> {
         let (nodes, volumes) = (inventory(Vec::new()).nodes, vec![volume.clone()]);
         let inventory = &Inventory::new(Default::default(), nodes, volumes, Vec::new(), [].into());
         let now = Some(Duration::from_secs(300));
-        warning(
-            &Wording { inventory, now },
-            volume,
-            &format!("id-{host}"),
-            force,
-        )
+        warning(&Wording { inventory, now }, volume, &format!("id-{host}"))
     }
 
     #[test]
     fn only_a_volume_that_ties_a_slot_gets_a_warning() {
         let mut data = volume("data", "h2");
-        let forced = removing("h2", &data, true).unwrap();
-        assert!(
-            forced.starts_with("gave up volume data on h2: db.1"),
-            "{forced}"
-        );
-        let plain = removing("h2", &data, false).unwrap();
+        let plain = removing("h2", &data).unwrap();
         assert!(plain.starts_with("db.1 will keep waiting"), "{plain}");
         data.details
             .get_or_insert_default()
             .set_scope(VolumeScope::Shared);
-        assert_eq!(removing("h2", &data, true), None);
+        assert_eq!(removing("h2", &data), None);
     }
 
     #[test]
@@ -172,19 +146,14 @@ mod tests {
             last_used_at: Some(Default::default()),
             ..SupersededCopy::default()
         });
-        for (host, force, expected) in [
-            ("h3", false, " with `swarm node restore h3`"),
-            (
-                "h3",
-                true,
-                " stays. To give it back, follow `swarm status`, or run `swarm volume adopt data h2`",
-            ),
-            ("h2", true, "; to use it, join that host again"),
+        for (host, expected) in [
+            ("h3", " with `swarm node restore h3`"),
+            ("h2", "; to use it, join that host again"),
         ] {
-            let text = removing(host, &data, force).unwrap();
+            let text = removing(host, &data).unwrap();
             let expected = format!("the copy of data on h2 from 5 minutes ago{expected}");
             assert!(text.contains(&expected), "{text}");
         }
-        assert_eq!(removing("h1", &data, true), None);
+        assert_eq!(removing("h1", &data), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Compares a stack with the cluster before anything is built or changed.
 
-use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use swarm_compose::{Problem, Stack};
 use swarm_proto::level::Gate;
@@ -13,6 +13,9 @@ use crate::failure::Result;
 use crate::level::ClusterLevel;
 use crate::output;
 use crate::volume::inventory;
+
+/// How long a node may take to report a volume that was just created.
+const REPORT_MAX: Duration = Duration::from_secs(3);
 
 /// Fails if the cluster cannot run the stack `name`, and otherwise prints the stack's warnings.
 pub async fn run(daemon: &Daemon, name: &str, stack: &Stack) -> Result {
@@ -39,10 +42,11 @@ pub async fn run(daemon: &Daemon, name: &str, stack: &Stack) -> Result {
     if !problems.is_empty() {
         return Err(to_failure(&problems));
     }
+    for name in &stack.external_volumes {
+        check_external_volume(daemon, name).await?;
+    }
     stack.warnings.iter().for_each(|text| output::warn(text));
-    warn_about_local_binds(daemon, name, stack).await?;
-    warn_about_external_volumes(daemon, &stack.external_volumes).await;
-    Ok(())
+    warn_about_local_binds(daemon, name, stack).await
 }
 
 /// Fails if `network_mode: bridge` would take a deployed service off its networks. Docker Swarm
@@ -108,18 +112,20 @@ fn is_constrained_to(spec: &ServiceSpec, node: &InfoResponse) -> bool {
     constraints.any(|constraint| own.contains(&constraint.replace(' ', "")))
 }
 
-/// Warns about each of these volumes that has no record. Docker accepts such a stack, so neither
-/// that nor an error fails the command.
-async fn warn_about_external_volumes(daemon: &Daemon, names: &BTreeSet<String>) {
-    for name in names {
-        let Ok(found) = inventory::volumes(daemon, inventory::named(name)).await else {
-            return;
-        };
-        if found.iter().all(|volume| volume.name() != name) {
-            output::warn(&format!(
-                "no node is known to have the external volume {name}, so tasks get a new, empty \
-                 volume of that name; check the name with `swarm volume ls --all-nodes`"
-            ));
+/// Fails unless the cluster has a volume of this name.
+async fn check_external_volume(daemon: &Daemon, name: &str) -> Result {
+    let deadline = Instant::now() + REPORT_MAX;
+    loop {
+        let found = inventory::volumes(daemon, inventory::named(name)).await?;
+        if found.iter().any(|volume| volume.name() == name) {
+            return Ok(());
         }
+        if Instant::now() >= deadline {
+            return Err(format!(
+                "external volume {name} not found: check its name with `swarm volume ls --all-nodes`, create it with `swarm volume create {name}`, or remove `external`"
+            )
+            .into());
+        }
+        tokio::time::sleep(REPORT_MAX / 10).await;
     }
 }

@@ -92,7 +92,7 @@ fn released_with(
 }
 
 /// Warns that the slots of a volume that is given up would find a diverged copy under its name.
-pub fn stale_start(words: &Wording<'_>, given_up: &ClusterVolume) -> Option<String> {
+fn stale_start(words: &Wording<'_>, given_up: &ClusterVolume) -> Option<String> {
     let (inventory, name) = (words.inventory, given_up.name());
     let mut named = inventory.named(name).iter();
     let stale = named.find(|it| !it.missing && it.has_diverged_from(given_up))?;

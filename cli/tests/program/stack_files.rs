@@ -115,18 +115,25 @@ fn redeploying_the_same_file_with_either_cli_replaces_nothing() -> Result<()> {
 }
 
 #[test]
-fn a_rename_without_prune_gets_a_warning() -> Result<()> {
+fn a_rename_without_prune_is_refused() -> Result<()> {
     let cluster = Cluster::up(1)?;
-    let warns = |name: &str, volume: &str, flags: &str| {
+    for (name, volume, flags, is_refused) in [
+        ("db", "rows", "--detach", false),
+        ("postgres", "rows", "--dry-run", true),
+        ("postgres", "rows", "--detach", true),
+        ("postgres", "rows", "--dry-run --prune", false),
+        ("postgres", "other", "--dry-run", false),
+    ] {
         let service = format!("{{image: postgres, volumes: ['{volume}:/data']}}");
         let file = format!("{{services: {{{name}: {service}}}, volumes: {{{volume}: }}}}");
-        let script = format!("echo \"{file}\" | swarm stack deploy {flags} -c - shop 2>&1");
-        anyhow::Ok(cluster.script("h1", &script)?.contains("both write to"))
-    };
-    ensure!(!warns("db", "rows", "--detach")?);
-    ensure!(warns("postgres", "rows", "--dry-run")?);
-    ensure!(!warns("postgres", "rows", "--dry-run --prune")?);
-    ensure!(!warns("postgres", "other", "--dry-run")?);
+        let script = format!("echo \"{file}\" | swarm stack deploy {flags} -c - shop");
+        let (code, errors) = cluster.attempt("h1", &script)?;
+        let has_edits = errors.contains("with --prune") && errors.contains("consistency=overlap");
+        ensure!(
+            code == Some(i32::from(is_refused)) && has_edits == is_refused,
+            "{script}: {errors}"
+        );
+    }
     Ok(())
 }
 

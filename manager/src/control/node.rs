@@ -117,12 +117,8 @@ impl Control {
         // state.
         let expected = node.version();
         let mut actions = vec![remove(ObjectKind::Node, &id, expected)];
-        // Without force the bound records stay, and their slots wait for the host to join again.
-        actions.extend(if request.force {
-            admin::give_up_node(&state, &id)
-        } else {
-            admin::remove_unneeded(&state, &id)
-        });
+        // The bound records stay, and their slots wait for a restore or for the host to join again.
+        actions.extend(admin::remove_unneeded(&state, &id));
         self.write(actions).await?;
         Ok(RemoveNodeResponse { id })
     }

@@ -127,7 +127,8 @@ impl Control {
         warnings.extend(data_notice(&state, &new));
         let action = create(new);
         warnings.extend(self.review_certificates(&state, std::slice::from_ref(&action))?);
-        self.check_volume_options(&state, std::slice::from_ref(&action))?;
+        let actions = Vec::from_iter(network.iter().chain([&action]).cloned());
+        self.check_volumes(&state, &actions, &[])?;
         let state = self.write_published(network, action).await?;
         Ok(CreateServiceResponse {
             service: Some(self.shown(written(state.service(&id), "service", &id)?)),
@@ -188,7 +189,8 @@ impl Control {
         warnings.extend(data_notice(&state, &new));
         let action = update(new);
         warnings.extend(self.review_certificates(&state, std::slice::from_ref(&action))?);
-        self.check_volume_options(&state, std::slice::from_ref(&action))?;
+        let actions = Vec::from_iter(network.iter().chain([&action]).cloned());
+        self.check_volumes(&state, &actions, &[])?;
         let state = self.write_published(network, action).await?;
         let service = written(state.service(&id), "service", &id)?;
         Ok(with_warnings(self.shown(service), &warnings))

@@ -145,9 +145,10 @@ impl Control {
             // Check permissions even for a dry run, and before any part of the transaction is
             // written.
             self.check_rights(&state, &planned.actions)?;
-            // Like a rollback, an undo is never blocked by the options of existing volumes.
+            // Like a rollback, an undo is never blocked by existing volumes.
             if undoes == 0 {
-                self.check_volume_options(&state, &planned.actions)?;
+                let file = Vec::from_iter(planned.services.iter().map(|it| it.name.as_str()));
+                self.check_volumes(&state, &planned.actions, &file)?;
                 let warnings = self.review_certificates(&state, &planned.actions)?;
                 planned.warnings.extend(warnings);
             }

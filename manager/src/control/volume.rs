@@ -1,5 +1,6 @@
-//! The `VolumeControl` gRPC service, and the check of a service's volume options.
+//! The `VolumeControl` gRPC service, and the checks of a service's volumes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use swarm_proto::metadata::{with_field, with_object};
@@ -19,7 +20,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::page::Page;
 use super::restores::{Steps, Versions};
 use super::{Control, bounded, error, rights, written};
-use crate::volumes::{admin, data_rule, kept, lookup, overlap, rivals, spares, warnings};
+use crate::volumes::{admin, data_rule, kept, lookup, overlap, refusals, rivals, spares, warnings};
 
 /// Maximum attempts of a write that conflicts with concurrent changes to volume records.
 const ATTEMPTS: usize = 10;
@@ -62,23 +63,30 @@ impl Control {
     }
 
     /// Refuses to write a service with a new mount whose options conflict with those of an existing
-    /// volume. Ignores volumes outside the user's access scope.
-    pub(super) fn check_volume_options(
+    /// volume, or that is one of the [`refusals`]. Ignores volumes outside the user's access scope.
+    /// `file` has the names of the services that are deployed together.
+    pub(super) fn check_volumes(
         &self,
         state: &Arc<State>,
         actions: &[StoreAction],
+        file: &[&str],
     ) -> Result<(), Status> {
-        let mut seen = None;
-        for new in written_services(actions).filter(|new| warnings::has_options(new)) {
-            let seen = seen.get_or_insert_with(|| self.in_scope(state));
+        let has_mounts = |it: &&Service| it.task_spec().is_some_and(|it| !it.mounts().is_empty());
+        let services = Vec::from_iter(written_services(actions).filter(has_mounts));
+        if services.is_empty() {
+            return Ok(());
+        }
+        let after = self.in_scope(&applied(state, actions));
+        for new in services {
             let old = state.service(&new.id).map(|old| &**old);
-            if let Err(conflict) = warnings::check_options(seen, old, new) {
+            let conflict = warnings::check_options(&after, old, new).err();
+            let refusal = || refusals::check(&after, old, new, file).err();
+            let refusal = || refusal().map(|it| format!("service {}: {it}", new.name()));
+            if let Some(text) = conflict.or_else(refusal) {
                 // A user who may not make the change at all gets that error instead.
                 self.check_rights(state, actions)?;
-                let refused = with_field(
-                    Status::failed_precondition(conflict),
-                    "task.container.mounts",
-                );
+                let refused =
+                    with_field(Status::failed_precondition(text), "task.container.mounts");
                 return Err(with_object(refused, ObjectKind::Service, new.name()));
             }
         }
@@ -91,13 +99,7 @@ impl Control {
         state: &Arc<State>,
         actions: &[StoreAction],
     ) -> Vec<String> {
-        let transaction = Transaction {
-            actions: actions.to_vec(),
-            ..Transaction::default()
-        };
-        let after = state.apply(state.index() + 1, &transaction);
-        let seen =
-            self.in_scope(&after.map_or_else(|_| Arc::clone(state), |it| Arc::new(it.state)));
+        let seen = self.in_scope(&applied(state, actions));
         written_services(actions)
             .flat_map(|service| data_warnings(&seen, service))
             .collect()
@@ -109,6 +111,16 @@ impl Control {
             None => Arc::clone(state),
         }
     }
+}
+
+/// Returns the state after `actions`, or `state` if it rejects them.
+fn applied(state: &Arc<State>, actions: &[StoreAction]) -> Arc<State> {
+    let transaction = Transaction {
+        actions: actions.to_vec(),
+        ..Transaction::default()
+    };
+    let after = state.apply(state.index() + 1, &transaction);
+    after.map_or_else(|_| Arc::clone(state), |it| Arc::new(it.state))
 }
 
 /// Returns the warnings about concurrent writers, and about data that a change or a move leaves behind.
@@ -198,7 +210,7 @@ impl VolumeControl for Control {
             )));
         }
         let state = self.seen_by(&request).state().await?;
-        let mut ids = std::collections::BTreeSet::new();
+        let mut ids = BTreeSet::new();
         let mut warnings = Vec::new();
         for reference in services {
             let id = state
@@ -363,7 +375,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_forced_removal_of_a_node_gives_up_its_volumes() {
+    async fn not_even_a_forced_removal_of_a_node_gives_up_its_volumes() {
         for force in [false, true] {
             let fixture = fixture();
             fixture.write([observe("n1", swarm_proto::v1::NodeState::Down)]);
@@ -373,7 +385,7 @@ mod tests {
                 .remove_node(RemoveNodeRequest { r#ref, force });
             removal.await.unwrap();
             let state = fixture.consensus.store().state();
-            assert_eq!(state.volume("v").is_none(), force);
+            assert!(state.volume("v").unwrap().is_bound_to("archive", 1));
         }
     }
 }

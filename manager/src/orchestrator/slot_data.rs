@@ -99,7 +99,7 @@ mod tests {
     use super::*;
     use crate::orchestrator::view::is_live;
     use crate::test_cluster::TestCluster;
-    use crate::test_cluster::volumes::mounts;
+    use crate::test_cluster::volumes::{copy_each, mounts};
 
     fn live_slots(world: &TestCluster) -> Vec<u64> {
         let tasks = world.tasks("db").into_iter().filter(is_live);
@@ -115,7 +115,7 @@ mod tests {
             ("data-{{.Task.Slot}}", "data-2@n1", 3600, 1),
         ] {
             let mut world = TestCluster::with_volumes(2);
-            world.service("db", 2, mounts(&[name]));
+            world.service("db", 2, copy_each(name));
             world.settle_volumes();
             world.scale("db", 0);
             world.settle();
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn scaling_down_removes_a_further_empty_copy_before_the_data() {
         let mut world = TestCluster::with_volumes(2);
-        world.service("db", 1, mounts(&["data"]));
+        world.service("db", 1, copy_each("data"));
         world.settle_volumes();
         world.set_node_state("n0", NodeState::Down);
         world.scale("db", 2);

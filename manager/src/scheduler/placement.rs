@@ -21,7 +21,7 @@ use super::HashMap;
 use super::filter::{HostPort, NodeInfo, host_ports, reserved};
 use super::generic::Given;
 use super::load::Measured;
-use super::volume_affinity::mounts::{lacks_plugin, local_names};
+use super::volume_affinity::mounts::{held_names, lacks_plugin};
 
 /// Number of failures of a service's tasks on a node, within [`FAILURE_WINDOW`], after which that
 /// node is chosen last for the service.
@@ -273,7 +273,7 @@ impl Scheduler {
                 memory,
                 ports: host_ports(task).collect(),
                 generic: task.generic_resources.clone(),
-                volumes: local_names(task).into(),
+                volumes: held_names(task).into(),
                 active: is_wanted(task),
             };
             self.hold(TaskId::from(&task.id), holding);

@@ -5,6 +5,7 @@
 pub(crate) mod copies;
 mod history;
 pub(crate) mod mounts;
+pub(crate) mod one_copy;
 pub mod reunion;
 pub(crate) mod sharers;
 pub(super) mod slot_nodes;
@@ -13,11 +14,14 @@ pub(crate) mod vacancies;
 
 use std::sync::Arc;
 
-use swarm_proto::v1::{Cause, ClaimedSlot, ClusterVolume, Node, Task, TaskState, VolumeMove};
+use swarm_proto::v1::{
+    Cause, ClaimedSlot, ClusterVolume, Mount, Node, Task, TaskState, VolumeMove,
+};
 use swarm_store::State;
 
 pub use self::copies::{explain_dispute, has_departed, is_inherited, rivals};
 pub(crate) use self::history::History;
+use self::one_copy::Conflict;
 pub use self::slots::{mounts_volume, next_task, returns_to};
 use super::HashMap;
 use super::explain::Unplaced;
@@ -144,8 +148,9 @@ impl<'a> Affinities<'a> {
         }
         let shared = mounts::undefined_shared(task, &bound);
         bound.retain(|volume| mounts::is_local_for(task, volume));
-        if bound.is_empty() && self.history.node_of(task.slot).is_none() {
-            bound = vacancies::taken_over_by(state, task);
+        match self.inherited(task, &bound) {
+            Ok(inherited) => bound.extend(inherited),
+            Err(conflict) => return Affinity::Waits(conflict.into()),
         }
         let affinity = match self.holder(task, bound) {
             Err(why) => return Affinity::Waits(why),
@@ -170,18 +175,60 @@ impl<'a> Affinities<'a> {
         })
     }
 
-    /// Returns the volumes of other services that alone decide where the task runs.
-    pub(crate) fn taken_over(&self, task: &Task) -> Vec<&'a ClusterVolume> {
-        let mut bound = self.bound.get(&task.slot).into_iter().flatten();
-        let has_place = bound
-            .any(|it| returns_to(self.state, task, it) && mounts::is_local_for(task, it))
-            || self.imported.contains_key(&task.slot)
-            || self.history.node_of(task.slot).is_some();
-        if has_place {
-            Vec::new()
-        } else {
-            vacancies::taken_over_by(self.state, task)
+    /// Returns the volumes that the task must use besides its slot's `own`.
+    fn inherited(
+        &self,
+        task: &Task,
+        own: &[&ClusterVolume],
+    ) -> Result<Vec<&'a ClusterVolume>, Conflict> {
+        let state = self.state;
+        let inferred = self.history.node_of(task.slot);
+        if own.is_empty() && inferred.is_some() {
+            return Ok(Vec::new());
         }
+        let mut site = match own.first() {
+            Some(first) => Some(copies::home(state, first)),
+            None => (task.slot == 0).then_some(task.node_id.as_str()),
+        };
+        let is_own = |mount: &Mount| {
+            let name = mounts::fixed_name(task, mount);
+            own.iter().any(|it| Some(it.name()) == name.as_deref())
+        };
+        // A name with one copy decides among the copies of another.
+        let mut open = Vec::from_iter(task.recorded_mounts().filter(|it| !is_own(it)));
+        open.sort_by_cached_key(|it| one_copy::find(state, task, it, site).is_err());
+        let mut found = Vec::new();
+        for mount in open {
+            found.extend(one_copy::find(state, task, mount, site)?);
+            site = site.or(found.first().map(|it| copies::home(state, it)));
+        }
+        if own.is_empty() {
+            let mut left = vacancies::taken_over_by(state, task);
+            left.retain(|it| found.iter().all(|other| other.name() != it.name()));
+            found.extend(left);
+        }
+        Ok(found)
+    }
+
+    /// Returns the existing volumes that a replica's task must use, and to which its slot is not bound.
+    pub(crate) fn newly_used(&self, task: &Task) -> Result<Vec<&'a ClusterVolume>, Conflict> {
+        self.inherited(task, &self.own(task))
+    }
+
+    /// Returns the local volumes to which a replica's slot returns.
+    fn own(&self, task: &Task) -> Vec<&'a ClusterVolume> {
+        let mut own = self.bound.get(&task.slot).cloned().unwrap_or_default();
+        own.retain(|it| returns_to(self.state, task, it) && mounts::is_local_for(task, it));
+        own
+    }
+
+    /// Returns the volumes of other services that alone decide where a replica runs.
+    pub(crate) fn taken_over(&self, task: &Task) -> Vec<&'a ClusterVolume> {
+        let has_place = !self.own(task).is_empty() || self.imported.contains_key(&task.slot);
+        if has_place || task.slot == 0 || task.run > 0 || task.is_one_off() {
+            return Vec::new();
+        }
+        self.inherited(task, &[]).unwrap_or_default()
     }
 
     /// Explains why a global slot waits for a volume of its host's earlier node. `own` are its

@@ -3,12 +3,13 @@
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::{
     ClusterVolume, Mount, MountType, NodeAvailability, Service, Task, TaskState, VolumeBinding,
-    VolumeDetails, VolumeScope,
+    VolumeDetails, VolumeRef, VolumeScope,
 };
 use swarm_store::testing;
 
-use super::{TestCluster, container};
+use super::{TestCluster, container, placement};
 use crate::orchestrator::view::is_live;
+use crate::volumes::admin;
 
 impl TestCluster {
     /// Like [`Self::new`], with nodes that record their volumes.
@@ -49,6 +50,30 @@ impl TestCluster {
             hostname: node.to_owned(),
             ..ClusterVolume::default()
         })]);
+    }
+
+    /// Records a local volume with a slot, whatever other copies its name has. The service's name is
+    /// also its ID.
+    pub(crate) fn add_copy(&mut self, name: &str, node: &str, service: &str, slot: u64) {
+        self.add_volume(name, node, VolumeScope::Local);
+        self.change_volume(&format!("{name}@{node}"), |volume| {
+            volume.bindings.push(VolumeBinding {
+                service_name: service.to_owned(),
+                service_id: service.to_owned(),
+                slot,
+                ..VolumeBinding::default()
+            });
+        });
+    }
+
+    /// Does what `swarm volume forget` does.
+    pub(crate) fn forget_volume(&mut self, name: &str, node: &str) {
+        let wanted = VolumeRef {
+            r#ref: name.to_owned(),
+            node: node.to_owned(),
+        };
+        let (actions, _) = admin::forget(&self.state, &wanted).unwrap();
+        self.write(actions);
     }
 
     pub(crate) fn volume(&self, id: &str) -> ClusterVolume {
@@ -139,5 +164,13 @@ pub(crate) fn mounts<'a>(names: &'a [&'a str]) -> impl Fn(&mut Service) + use<'a
         for name in names {
             mount(service, name);
         }
+    }
+}
+
+/// Returns a change to a service that mounts the volume, and allows one replica per node.
+pub(crate) fn copy_each(name: &str) -> impl Fn(&mut Service) + use<'_> {
+    move |service| {
+        mount(service, name);
+        placement(service).max_replicas = 1;
     }
 }

@@ -300,6 +300,7 @@ pub(crate) fn forget(
     let mut volume = known.clone();
     let released = std::mem::take(&mut volume.bindings);
     volume.former_slots.clear();
+    volume.forgotten = true;
     if released.is_empty() && volume.is_directory() {
         volume.slot_hostnames.clear();
     }
@@ -333,22 +334,6 @@ pub(crate) fn check_confirmed(
     } else {
         Err(confirmation::outdated(&format!("volume {}", volume.name())))
     }
-}
-
-/// Returns the actions that give up a node's volumes. They fit into one transaction, so with very
-/// many superseded copies on the node, some remain listed.
-pub(crate) fn give_up_node(state: &State, node_id: &str) -> Vec<StoreAction> {
-    let elsewhere = state
-        .volumes_superseded_on(node_id)
-        .filter(|one| one.node_id != node_id);
-    let unlisted = elsewhere.filter_map(|known| {
-        let mut volume = ClusterVolume::clone(known);
-        volume.superseded.retain(|copy| copy.node_id != node_id);
-        record::save(state, volume)
-    });
-    let unlisted = record::batches(unlisted).into_iter().take(1).flatten();
-    let removed = state.volumes_on_node(node_id).map(|one| one.removal());
-    removed.chain(unlisted).collect()
 }
 
 /// Returns the actions that remove the records of a node that no slot can wait for.
@@ -469,7 +454,7 @@ mod tests {
     fn adopting_from_the_own_node_confirms_its_slots_and_takes_no_other() {
         let mut world = World::with_database();
         world.write([create(task("t2", &service("db", "data"), 2, "n2"))]);
-        world.bind("t2", Some(copy("b", "data")), true).unwrap();
+        world.add_copy("b", "data", "n2", ("db", 2));
         let request = AdoptVolumeRequest {
             volume: Some(data_on("n2")),
             from: "n2".to_owned(),

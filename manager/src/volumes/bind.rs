@@ -19,13 +19,10 @@ use super::copy::{Quota, Relation, ReportedCopy, awaits_report};
 use super::history::History;
 use super::{bindings, claims, directories, hostnames, inventory, kept, options, record, uses};
 use crate::scheduler::volume_affinity::mounts::{definitions, is_local_for, is_undefined};
-use crate::scheduler::volume_affinity::{copies, returns_to};
+use crate::scheduler::volume_affinity::{copies, one_copy, returns_to};
 
 /// Reason code of a task whose slot has changed to another existing volume.
 const REBOUND: &str = "volume-rebound";
-/// The remedy for replicas that have separate volumes of one name.
-pub const SHARING_REMEDY: &str =
-    "if the replicas need the same files, use shared storage such as NFS, or run one replica";
 /// Maximum number of hostnames in `ClusterVolume::created_beside`.
 const BESIDE_MAX: usize = 10;
 
@@ -139,6 +136,7 @@ impl Bind {
             let is_shared = bound.is_some_and(|it| it.scope() == VolumeScope::Shared);
             if !is_shared || self.definition(state, node).is_none() {
                 mounting.previous_volume(None)?;
+                mounting.check_one_copy(None)?;
             }
             return Ok(Verdict::Granted(Vec::new(), None));
         };
@@ -220,6 +218,7 @@ impl<'a> Mounting<'a> {
                 History::of(state, self.node).adopt(&mut volume);
             }
         }
+        self.check_one_copy(Some(&volume))?;
         // A global service expects a directory of its own on each node.
         let is_expected = volume.is_directory() && self.task.slot == 0;
         if self.creates
@@ -266,6 +265,25 @@ impl<'a> Mounting<'a> {
         let warning = self.warning(&volume, previous, intended);
         actions.extend(record::save(state, volume));
         Ok(Verdict::Granted(actions, warning))
+    }
+
+    /// Refuses a second copy of a name, and a second writer. `volume` is the node's copy, if it has one.
+    fn check_one_copy(&self, volume: Option<&ClusterVolume>) -> Result<(), Status> {
+        let (state, task) = (self.state, self.task);
+        let is_bound = volume.is_some_and(|it| it.is_bound_to(task.service_name(), task.slot));
+        if is_bound || self.is_kept {
+            return Ok(());
+        }
+        let copy = one_copy::find(state, task, self.mount, Some(&self.node.id));
+        let copy = copy.map_err(|it| Status::failed_precondition(it.explain()))?;
+        // The node may not have reported a volume that it has had all along.
+        let is_new = self.creates || volume.is_some_and(ClusterVolume::is_directory);
+        match copy {
+            Some(copy) if is_new && volume.is_none_or(|it| it.id != copy.id) => {
+                Err(Status::failed_precondition(self.explain_local(copy, false)))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Refuses a volume whose tasks a move has stopped, and a new volume whose name a move to this
@@ -393,45 +411,10 @@ impl<'a> Mounting<'a> {
         let left = previous.filter(|old| is_local_for(self.task, old));
         let (code, message) = if let Some(left) = left {
             let holder = record::hostname(self.state, left);
-            let (code, kind) = if self.creates {
-                (EMPTY_COPY, "a new, empty")
-            } else {
-                (REBOUND, "another")
-            };
             let message = format!(
-                "uses {kind} volume {name} on {here}: the service's constraints exclude {holder}, \
-                 where its earlier data remains"
+                "uses {name} on {here}: the service's constraints exclude {holder}, whose copy it has waited for"
             );
-            (code, message)
-        } else if self.creates && !volume.created_beside.is_empty() {
-            let others = volume.created_beside.join(", ");
-            let mut earlier = kept::covered(self.state, self.task, self.mount);
-            let new = earlier.next().map_or("a new, empty", |_| "a new");
-            let message = if self.task.slot == 1 || self.task.run > 0 {
-                format!(
-                    "got {new} volume {name} on {here}, although {others} already had a \
-                     volume of that name"
-                )
-            } else {
-                format!(
-                    "got {new} volume {name} on {here}: each node has its own, and data is \
-                     not shared with {others}; {SHARING_REMEDY}"
-                )
-            };
-            let mut lost = self
-                .state
-                .volumes_named(name)
-                .filter(|it| !record::is_available(self.state, it));
-            match lost.find(|it| !it.superseded.is_empty() || !it.standby_copies.is_empty()) {
-                Some(lost) => {
-                    let advice = inventory::advice(self.state, lost, None);
-                    (
-                        EMPTY_COPY,
-                        format!("{message}; for the data of {}, {advice}", lost.hostname),
-                    )
-                }
-                None => (EMPTY_COPY, message),
-            }
+            (REBOUND, message)
         } else if let Some(intended) = intended {
             let holder = record::hostname(self.state, intended);
             let message = format!(

@@ -71,6 +71,7 @@ pub(super) fn add(state: &State, volume: &mut ClusterVolume, new: VolumeBinding)
     if Bug::SlotUnbound.enabled() {
         return;
     }
+    volume.forgotten = false;
     let bindings = &mut volume.bindings;
     if let Some(old) = bindings.iter_mut().find(|old| is_same_slot(old, &new)) {
         old.service_id = new.service_id;

@@ -10,9 +10,7 @@ use swarm_proto::v1::{
 use swarm_store::State;
 
 use super::backing::backing;
-use super::kept;
 use crate::orchestrator::view::is_live;
-use crate::scheduler::volume_affinity::next_task;
 
 /// What a service's mounts mean for its `start-first` updates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,22 +160,7 @@ pub(crate) fn warnings(state: &State, service: &Service) -> Vec<String> {
             "this update runs as stop-first, because the new volume starts from the files at {path}"
         ))
     });
-    let shared = service.spec.iter().flat_map(shared_by_replicas);
-    let shared = shared.filter(|mount| is_data(state, service, mount));
-    let first = next_task(service, 1);
-    let shared = shared.map(|mount @ Mount { source, target, .. }| {
-        let has_files = kept::covered(state, &first, mount).next().is_some()
-            || kept::of_slot(state, &first)
-                .any(|it| it.bindings.iter().any(|slot| slot.kept_at == *target));
-        let start = if has_files { "" } else { ", which starts empty," };
-        format!(
-            "its replicas may share {source} at {target}, which can corrupt a database: confirm that with the mount option `consistency=overlap`, or give each its own{start} with {source}-{{{{.Task.Slot}}}}"
-        )
-    });
-    let texts = order
-        .into_iter()
-        .chain(shared)
-        .chain(stopped_by_hooks(service));
+    let texts = order.into_iter().chain(stopped_by_hooks(service));
     texts
         .map(|text| format!("service {}: {text}", service.name()))
         .collect()

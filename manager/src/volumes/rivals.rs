@@ -59,6 +59,32 @@ pub fn find<'a>(state: &'a State, service: &'a Service) -> Option<Rival<'a>> {
     })
 }
 
+/// Returns each mount of `service` to which it would write under a second name, with that other service.
+/// Two roles of one image differ in their command or their variables.
+pub(super) fn twins<'a>(
+    state: &'a State,
+    service: &'a Service,
+) -> impl Iterator<Item = (&'a Mount, &'a Service)> {
+    let env = |it: &'a Service| it.container().map(|it| BTreeSet::from_iter(&it.env));
+    sharing(state, service).filter_map(move |(own, other, theirs)| {
+        let is_twin = Path::new(&own.target) == Path::new(&theirs.target)
+            && program(service) == program(other)
+            && env(service) == env(other)
+            && !were_deployed_together(state, service, other);
+        is_twin.then_some((own, other))
+    })
+}
+
+/// Returns the source of some data that both services would keep writing to.
+pub(crate) fn common_source<'a>(
+    state: &'a State,
+    service: &'a Service,
+    other: &Service,
+) -> Option<&'a str> {
+    let (own, ..) = sharing(state, service).find(|(_, it, _)| it.id == other.id)?;
+    Some(&own.source)
+}
+
 /// Whether one service seems to be the other under a new name. Services that one file has described
 /// share their data on purpose, as do two programs such as an application and its cron.
 pub(super) fn is_double(state: &State, one: &Service, other: &Service) -> bool {

@@ -11,7 +11,7 @@ use swarm_proto::v1::{
 };
 use swarm_proto::volume_record::volume_id;
 use swarm_store::State;
-use swarm_store::testing::{cluster, create, node, transaction, update};
+use swarm_store::testing::{cluster, create, node, transaction, update, volume};
 use tonic::Status;
 
 use super::bind::{Bind, Verdict};
@@ -96,6 +96,23 @@ pub(crate) fn constrained(mut service: Service, constraint: &str) -> Service {
     service
 }
 
+pub(crate) fn with_replicas(mut service: Service, replicas: u64) -> Service {
+    service.spec.as_mut().unwrap().replicate(replicas, None);
+    service
+}
+
+pub(crate) fn one_per_node(mut service: Service) -> Service {
+    let task = service.spec.as_mut().unwrap().task.as_mut().unwrap();
+    task.placement.get_or_insert_default().max_replicas = 1;
+    service
+}
+
+/// Returns the service with a changed first mount.
+pub(crate) fn with_mount(mut service: Service, change: impl FnOnce(&mut Mount)) -> Service {
+    change(&mut mounts(&mut service)[0]);
+    service
+}
+
 /// Builds a task that is assigned to `node`.
 pub(crate) fn task(id: &str, service: &Service, slot: u64, node: &str) -> Task {
     Task {
@@ -155,6 +172,14 @@ impl World {
             .state
             .apply(self.state.index() + 1, &transaction(actions));
         self.state = applied.unwrap().state;
+    }
+
+    /// Records a local volume with a slot, whatever other copies its name has.
+    pub(crate) fn add_copy(&mut self, identity: &str, name: &str, node: &str, slot: (&str, u64)) {
+        let mut record = volume(&volume_id(identity), name, node, &[slot]);
+        record.hostname = node.to_owned();
+        record.bindings[0].service_id = format!("{}-id", slot.0);
+        self.write([create(record)]);
     }
 
     pub(crate) fn has(&self, identity: &str) -> bool {

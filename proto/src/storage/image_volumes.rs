@@ -112,6 +112,19 @@ pub fn kept_mount(name: &str, path: &str) -> Mount {
 }
 
 impl ClusterVolume {
+    /// Returns what the record knows of its node, which may have left the cluster.
+    #[must_use]
+    pub fn former_node(&self) -> Node {
+        Node {
+            id: self.node_id.clone(),
+            description: Some(NodeDescription {
+                hostname: self.hostname.clone(),
+                ..NodeDescription::default()
+            }),
+            ..Node::default()
+        }
+    }
+
     /// Returns the path for which the volume was created, if it is a kept volume.
     #[must_use]
     pub fn kept_for(&self) -> Option<&str> {
@@ -149,14 +162,7 @@ impl Task {
         let path = successor.or(volume.kept_for())?;
         let is_used = cover(Path::new(path), self.spec.as_ref()?.mounts())
             .is_none_or(|it| it.r#type() == MountType::Volume && !it.source.is_empty());
-        let node = Node {
-            id: volume.node_id.clone(),
-            description: Some(NodeDescription {
-                hostname: volume.hostname.clone(),
-                ..NodeDescription::default()
-            }),
-            ..Node::default()
-        };
+        let node = volume.former_node();
         let is_named = self
             .named_volumes()
             .any(|it| self.volume_name_on(it, &node).as_deref() == Some(volume.name()));

@@ -56,7 +56,7 @@ def serve(name, flags, script):
     shared = {"/usr", "/lib", "/lib64", "/var/cache/swarm-lab", str(HERE), str(Path(program).parent)}
     mounts = [f"--mount=type=bind,src={path},dst={path},readonly" for path in sorted(shared) if Path(path).exists()]
     swarm("service", "create", "--detach", "--name", name, "--init", "--env", "NODE_PATH", "--env", "PYTHONDONTWRITEBYTECODE",
-          f"--mount=type=bind,src={WORK},dst={WORK}", "--workdir", str(WORK), *mounts, *flags, LAB["image"], program, str(HERE / script))
+          f"--mount=type=bind,src={WORK},dst={WORK},consistency=shared-overlap", "--workdir", str(WORK), *mounts, *flags, LAB["image"], program, str(HERE / script))
 
 
 @contextlib.contextmanager

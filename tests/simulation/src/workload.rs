@@ -4,6 +4,7 @@
 //! values: the last acknowledged write, or a later write with an unknown outcome. A read that
 //! starts after an acknowledged write must see that write, on any manager.
 
+mod copies;
 mod networks;
 mod nodes;
 pub mod restores;
@@ -223,6 +224,15 @@ enum Outcome<T> {
     Done(T),
     Refused(Status),
     Unknown,
+}
+
+impl<T> Outcome<T> {
+    fn refusal(self) -> Option<Status> {
+        match self {
+            Self::Refused(status) => Some(status),
+            Self::Done(_) | Self::Unknown => None,
+        }
+    }
 }
 
 /// A simulated API client.

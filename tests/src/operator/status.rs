@@ -17,9 +17,8 @@ pub(super) const FAILING_MAX: Duration = Duration::from_secs(10);
 /// Pause between two samples.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 /// Notes that a service has while it runs well, and that therefore explain no failure.
-const STANDING_NOTES: [&str; 5] = [
+const STANDING_NOTES: [&str; 4] = [
     "bind-left-behind",
-    "empty-volume-copy",
     "hostname-changed",
     "killed-after-grace",
     "no-backup",

@@ -130,6 +130,15 @@ fn only_a_writable_local_directory_holds_its_slot_and_the_command_says_so() -> R
         "[ -d /run/shared -a -d /run/read -a -d /run/lock/host -a ! -d /run/bound ]",
     )?;
     cluster.cli("h1", "node rm --force h2")?;
+    cluster.wait_output(
+        "h1",
+        "service ps --no-trunc bound",
+        "no longer in the cluster",
+    )?;
+    cluster.script(
+        "h1",
+        "[ ! -d /run/bound ]; swarm volume forget -f /run/bound --node h2",
+    )?;
     cluster.wait_script("h1", "[ -d /run/bound ]").map(drop)
 }
 
@@ -162,20 +171,41 @@ fn a_slot_keeps_its_hostname_with_its_volume() -> Result<()> {
 }
 
 #[test]
-fn a_rename_without_prune_is_reported_as_two_writers() -> Result<()> {
+fn a_rename_is_refused_without_prune_and_keeps_the_data_with_it() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     deploy(&cluster, "db", "rows", "")?;
-    for (flags, warns) in [
-        ("--dry-run --prune", false),
-        ("--dry-run", true),
-        ("", true),
+    let rename = |flags| deployment("renamed", "rows", flags);
+    for script in [
+        rename("--dry-run"),
+        rename(""),
+        rename("").replace("swarm stack deploy", "swarm deploy"),
     ] {
-        let text = deploy(&cluster, "renamed", "rows", flags)?;
-        ensure!(
-            text.contains("both write to app_rows") == warns,
-            "{flags}: {text}"
-        );
+        cluster.script_fails("h1", &script, "both would write to app_rows")?;
     }
+    let twin = format!("service create -d --mount src=app_rows,dst=/data redis sh -c '{PROGRAM}'");
+    cluster.cli_fails("h1", &twin, "app_db runs the same program on app_rows")?;
+    assert_eq!(
+        cluster.cli("h1", "service ls --format {{.Name}}")?,
+        "app_db\n"
+    );
+
+    let text = cluster.script("h1", &rename("--prune"))?;
+    ensure!(!text.contains("corrupt"), "{text}");
+    expect_log(&cluster, "app_renamed", 2)
+}
+
+#[test]
+fn a_service_that_is_scaled_up_beside_its_former_self_is_reported_as_two_writers() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    deploy(&cluster, "db", "rows", "")?;
+    let idle =
+        deployment("renamed", "rows", "").replace(r#""deploy":{"#, r#""deploy":{"replicas":0,"#);
+    cluster.script("h1", &idle)?;
+    // Only their variables tell two roles of one program apart.
+    let scale = "service scale app_renamed=1";
+    cluster.cli_fails("h1", scale, "app_db runs the same program on app_rows")?;
+    cluster.cli("h1", "service update --env-add A=1 app_db")?;
+    cluster.cli("h1", scale)?;
     cluster.wait_output("h1", "status", "`swarm service rm app_renamed`")?;
     let former = cluster.script("h1", "swarm exec app_db hostname")?;
     let advice = format!("service update --hostname {former} app_renamed");
@@ -230,24 +260,12 @@ fn a_renamed_service_does_not_start_in_the_empty_directory_of_a_replaced_host() 
 }
 
 #[test]
-fn status_notes_that_a_second_replica_has_its_own_volume() -> Result<()> {
-    let cluster = on_worker(|it| deploy(it, "web", "rows", ""))?;
-    let note =
-        "swarm status | grep 'note.*replicas on h2 and h1 with separate volumes called app_rows'";
-    cluster.script("h1", &format!("swarm service scale app_web=2; {note}"))?;
-    cluster
-        .script("h1", &format!("swarm service scale app_web=1; ! {note}"))
-        .map(drop)
-}
-
-#[test]
 fn a_rename_without_prune_leaves_no_slot_in_an_empty_directory() -> Result<()> {
     let cluster = on_worker(|it| deploy(it, "db", "/run/data", ""))?;
-    let text = deploy(&cluster, "renamed", "/run/data/", "")?;
-    ensure!(text.contains("both write to /run/data"), "{text}");
-    cluster.cli("h1", "service rm app_renamed")?;
+    let rename = deployment("renamed", "/run/data/", "");
+    cluster.script_fails("h1", &rename, "both would write to /run/data")?;
     deploy(&cluster, "renamed", "/run/data/", "--prune")?;
-    cluster.wait_script("h2", "[ $(wc -l </run/data/log) = 3 ]")?;
+    cluster.wait_script("h2", "[ $(wc -l </run/data/log) = 2 ]")?;
     cluster.script("h1", "[ ! -e /run/data/log ]").map(drop)
 }
 

@@ -95,6 +95,25 @@ fn after_a_recovery_from_agents_a_slot_waits_for_its_standby() -> Result<()> {
 }
 
 #[test]
+fn after_a_forced_removal_of_its_node_a_slot_waits_for_its_standby() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    create_on(&cluster, "h2", "")?;
+    add_row(&cluster, "db", "monday")?;
+    await_round(&cluster, "h1")?;
+    cluster.power_off("h2")?;
+
+    cluster.script("h1", "docker node rm --force h2")?;
+    let advice = cluster.wait_script(
+        "h1",
+        "swarm service ps --no-trunc db | grep 'standby of data on h1 from'",
+    )?;
+    cluster.script("h1", "[ ! -e /var/lib/swarm/volumes/data ]")?;
+    let restore = advised(&advice, "swarm node restore")?;
+    cluster.script("h1", &format!("{restore} -y"))?;
+    ensure_rows(&cluster, "db", "h1", "monday")
+}
+
+#[test]
 fn an_older_backup_needs_a_choice_and_the_standby_can_still_be_had() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path().display();

@@ -171,18 +171,16 @@ fn start_first_overlaps_only_where_that_is_safe_or_allowed() -> Result<()> {
     for (name, .., log) in cases {
         expect_log(&cluster, name, log)?;
     }
-    let output = cluster.script(
-        "h1",
-        "swarm service scale -d database=2 uploads=2 allowed=2 2>&1",
-    )?;
-    ensure!(
-        output.matches("replicas may share").count() == 1 && output.contains("share /run/a"),
-        "{output}"
-    );
+    let refusal = "several replicas would write to /run/a";
+    cluster.cli_fails("h1", "service scale -d database=2", refusal)?;
+    cluster.cli("h1", "service scale -d uploads=2 allowed=2")?;
     let stack = r#"{services: {db: {image: redis, volumes: ["db:/data"],
         deploy: {update_config: {order: start-first}}}}, volumes: {db: {}}}"#;
     let dry_run = format!("echo '{stack}' | swarm stack deploy --dry-run -c - shop 2>&1");
     let output = cluster.script("h1", &dry_run)?;
     ensure!(output.contains("runs as stop-first"), "{output}");
-    cluster.wait_running("h1", "database", 2).map(drop)
+    for (name, count) in [("database", 1), ("uploads", 2), ("allowed", 2)] {
+        cluster.wait_running("h1", name, count)?;
+    }
+    Ok(())
 }

@@ -3,6 +3,7 @@
 pub mod kept;
 mod lineage;
 mod moves;
+mod one_copy;
 mod pauses;
 mod records;
 mod sharing;
@@ -59,13 +60,16 @@ fn a_task_goes_back_to_its_volume_and_waits_for_its_node() -> Result<()> {
     cluster.cli("h1", &format!("node update --availability active {home}"))?;
     let now = cluster.wait_running("h1", "db", 1)?;
     ensure!(cluster.sh(&home, &now[0].name, "cat /data/file")? == "kept\n");
-    // Removing the node gives up its volumes.
+    // Only `volume forget` gives the data up.
     cluster.stop(&home)?;
-    cluster.cli("h1", &format!("node rm --force {home}"))?;
-    wait_until(WAIT_TIMEOUT, "it runs elsewhere", || {
-        let tasks = cluster.tasks("h1", "db")?;
-        Ok(tasks.iter().any(|task| task.node != home).then_some(()))
-    })?;
+    let forget = format!("volume forget data --node {home}");
+    let (code, warning) = cluster.try_cli("h1", &format!("node rm --force {home}"))?;
+    ensure!(code == Some(0) && warning.contains(&forget), "{warning}");
+    cluster.wait_output("h1", "service ps --no-trunc db", "no longer in the cluster")?;
+    cluster.cli("h1", &format!("{forget} --force"))?;
+    let now = cluster.wait_running("h1", "db", 1)?.remove(0);
+    ensure!(now.node != home, "{now:?}");
+    assert_eq!(cluster.sh(&now.node, &now.name, "ls /data")?, "");
     Ok(())
 }
 

@@ -274,7 +274,7 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
         format!("run `swarm node restore {reference}`, or {replace}")
     };
     format!(
-        "take these steps: (1) replace its volumes ({}): {replace}{bound}; (2) {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
+        "take these steps: (1) replace its volumes ({}): {replace}{bound}; (2) {remove}; tasks whose volumes are not replaced keep waiting",
         display::short_list(&names, NAMES_SHOWN),
     )
 }

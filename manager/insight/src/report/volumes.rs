@@ -1,11 +1,10 @@
 //! Findings about volumes: data that is out of reach, and tasks that may run on the wrong copy.
 
-use swarm_manager::orchestrator::view::is_live;
 use swarm_manager::scheduler::volume_affinity::{
     Affinity, affinity, explain_dispute, has_departed, is_inherited, next_task, returns_to,
     reunion, rivals,
 };
-use swarm_manager::volumes::{SHARING_REMEDY, inventory, spread};
+use swarm_manager::volumes::{inventory, spread};
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{Cause, ClusterVolume, Service, Severity, Task, VolumeScope};
 use swarm_proto::volume_state::VolumeState;
@@ -54,7 +53,6 @@ pub(super) fn check(state: &State, found: &mut Findings) {
     }
     for service in state.services() {
         empty_copies(state, service, found);
-        separate_copies(state, service, found);
         gathered_replicas(state, service, found);
     }
 }
@@ -281,39 +279,4 @@ fn original_of<'a>(state: &'a State, copy: &ClusterVolume) -> Option<&'a Cluster
             && (other.created_beside.is_empty() || copy.created_beside.contains(&other.hostname))
     });
     originals.min_by_key(|it| (!has_user(state, it), !it.created_beside.is_empty()))
-}
-
-/// Notes a volume name under which the replicas of a service have different data.
-fn separate_copies(state: &State, service: &Service, found: &mut Findings) {
-    let is_used = |volume: &ClusterVolume| {
-        let mut tasks = state.tasks_on_node(&volume.node_id);
-        volume.scope() == VolumeScope::Local
-            && tasks.any(|it| {
-                it.service_id == service.id && is_live(it) && returns_to(state, it, volume)
-            })
-    };
-    let volumes = state
-        .volumes_of_service(service.name())
-        .filter(|_| matches!(service.mode(), Mode::Replicated(_)));
-    let mut later =
-        volumes.filter(|it| !it.created_beside.is_empty() && !it.is_directory() && is_used(it));
-    let pair = later.find_map(|one| {
-        let mut named = state.volumes_named(one.name());
-        Some((one, named.find(|it| it.id != one.id && is_used(it))?))
-    });
-    if let Some((one, other)) = pair {
-        let text = format!(
-            "has replicas on {} and {} with separate volumes called {}",
-            other.hostname,
-            one.hostname,
-            one.name()
-        );
-        let finding = found.add(
-            Code::EmptyCopy,
-            objects::service(service),
-            text,
-            SHARING_REMEDY,
-        );
-        found[finding].set_severity(Severity::Note);
-    }
 }

@@ -2,9 +2,10 @@
 
 use swarm_proto::v1::{
     ContainerSpec, CreateFileRequest, CreateServiceRequest, FailureAction, FileReference, FileSpec,
-    LogDriver, Mount, MountType, NetworkAttachmentConfig, PersonRole, RemoveNetworkRequest,
-    ReplicatedJob, RollbackServiceRequest, ServiceMode, UpdateConfig, UpdateFileRequest,
-    UpdateServiceRequest, UsageReport, VolumeAccess, VolumeOwner, VolumeOwnership, service_mode,
+    LogDriver, Mount, MountConsistency, MountType, NetworkAttachmentConfig, PersonRole,
+    RemoveNetworkRequest, ReplicatedJob, RollbackServiceRequest, ServiceMode, UpdateConfig,
+    UpdateFileRequest, UpdateServiceRequest, UsageReport, VolumeAccess, VolumeOwner,
+    VolumeOwnership, service_mode,
 };
 use swarm_store::Consensus as _;
 use swarm_store::testing::{create, network, node, remove};
@@ -322,7 +323,9 @@ async fn a_team_keeps_the_volumes_that_its_services_had() {
     let fixture = Fixture::new();
     let (root, shop) = (admin(&fixture), deployer(&fixture, "shop"));
     // Without grants, as before feature level 8.
-    make(&root, spec("shop", "db", &["pgdata"])).await.unwrap();
+    let mut db = spec("shop", "db", &["pgdata"]);
+    container(&mut db).mounts[0].set_consistency(MountConsistency::Overlap);
+    make(&root, db).await.unwrap();
     change(&shop, "db", |spec| spec.replicate(2, None))
         .await
         .unwrap();

@@ -181,6 +181,7 @@ impl DesiredStack {
             let checked = planner.check_route_secret(*kind, spec.name());
             checked.map_err(|status| with_object(status, *kind, spec.name()))?;
         }
+        planner.check_renames(state, self)?;
         planner.renew_others()?;
         planner.remove_others(self)?;
         let (after, mut planned) = (planner.state, planner.planned);

@@ -1,5 +1,7 @@
 //! Deployments and undos, through the Control API.
 
+mod renames;
+
 use swarm_proto::metadata::{FIELD, OBJECT, OBJECT_KIND, values};
 use swarm_proto::v1::{
     Annotations, FileReference, FileSpec, IpamOptions, IpamPool, NetworkAttachmentConfig,

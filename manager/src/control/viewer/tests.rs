@@ -4,7 +4,7 @@ use futures::StreamExt as _;
 use swarm_identity::Principal;
 use swarm_proto::v1::{
     GetServiceRequest, GetTaskRequest, ListServicesRequest, ListTasksRequest, LogDriver, Mount,
-    MountType, OneOffSpec, UpdateServiceRequest, WatchRequest,
+    MountConsistency, MountType, OneOffSpec, UpdateServiceRequest, WatchRequest,
 };
 use swarm_store::Consensus as _;
 use swarm_store::testing::{create, task};
@@ -40,6 +40,7 @@ fn with_volume_options(task: &mut TaskSpec) {
         r#type: MountType::Volume.into(),
         source: "data".to_owned(),
         target: "/data".to_owned(),
+        consistency: MountConsistency::Overlap.into(),
         volume_options: BTreeMap::from([("o".to_owned(), "pin=option-1".to_owned())]),
         ..Mount::default()
     }];

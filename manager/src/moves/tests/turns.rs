@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use swarm_proto::v1::{FailureAction, UpdateConfig};
+use swarm_proto::v1::store_action::Action;
+use swarm_proto::v1::{AssignTasks, FailureAction, TaskAssignment, UpdateConfig};
 
 use super::*;
 
@@ -137,6 +138,18 @@ fn a_replica_that_waits_for_the_volume_on_the_target_does_not_hold_its_move() {
     let mut world = TestCluster::gathered(2, 1, &["data"]);
     world.scale("kv", 2);
     world.managers();
+    // An earlier release has sent the second replica to the target.
+    let second = world.tasks("kv").pop().unwrap();
+    let assign = AssignTasks {
+        assignments: vec![TaskAssignment {
+            task_id: second.id.clone(),
+            expected_version: second.version(),
+            node_id: "n1".to_owned(),
+            ..TaskAssignment::default()
+        }],
+        named_like_containers: true,
+    };
+    world.write([Action::AssignTasks(assign).into()]);
     assert_eq!(world.state.tasks_on_node("n1").count(), 1);
     let id = start(&mut world, "n1").unwrap();
     send(&mut world, &id, &Update::CaughtUp(true)).unwrap();

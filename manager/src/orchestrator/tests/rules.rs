@@ -95,7 +95,10 @@ fn volume_affinity_survives_scaling_to_zero() {
         target: "/data".to_owned(),
         ..Mount::default()
     };
-    world.service("db", 2, |s| container(s).mounts = vec![volume.clone()]);
+    world.service("db", 2, |s| {
+        container(s).mounts = vec![volume.clone()];
+        placement(s).max_replicas = 1;
+    });
     world.settle();
     let places = |world: &TestCluster| {
         let mut places: Vec<_> = world

@@ -40,7 +40,7 @@ impl Mounted {
         }
     }
 
-    fn nodes(&self, name: &str) -> impl Iterator<Item = u32> + use<'_> {
+    pub(super) fn nodes(&self, name: &str) -> impl Iterator<Item = u32> + use<'_> {
         self.0
             .get(name)
             .into_iter()

@@ -21,7 +21,7 @@ use crate::scheduler::filter::{Needs, NodeInfo, Obstacle, host_ports};
 use crate::scheduler::generic::allow_devices;
 use crate::scheduler::load::{Load, Measured};
 use crate::scheduler::spread::{Candidate, SpreadTree};
-use crate::scheduler::volume_affinity::mounts::local_names;
+use crate::scheduler::volume_affinity::mounts::held_names;
 use crate::scheduler::volume_affinity::sharers::Stacks;
 use crate::timing::FAILURE_WINDOW;
 
@@ -286,7 +286,7 @@ impl Scheduler {
             memory: needs.memory,
             ports: host_ports(task).collect(),
             generic,
-            volumes: local_names(task).into(),
+            volumes: held_names(task).into(),
             active: is_wanted(task),
         };
         self.hold(TaskId::from(&task.id), holding);

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use swarm_proto::directories::record_name;
 use swarm_proto::template::{Field, Input, Placeholders, SPEC_MAX, Template};
-use swarm_proto::v1::{Cause, ClusterVolume, Mount, Task, TaskState, VolumeDetails, VolumeScope};
+use swarm_proto::v1::{
+    Cause, ClusterVolume, Mount, MountConsistency, Task, TaskState, VolumeDetails, VolumeScope,
+};
 use swarm_proto::volume_record::{SCOPE_LABEL, is_built_in};
 use swarm_store::State;
 
@@ -42,6 +44,15 @@ pub(crate) fn fixed_name(task: &Task, mount: &Mount) -> Option<String> {
 pub(crate) fn local_names(task: &Task) -> Vec<String> {
     let mounts = task.named_volumes().filter(|mount| may_be_local(mount));
     mounts.filter_map(|mount| fixed_name(task, mount)).collect()
+}
+
+/// Returns the [`local_names`], and the paths of the directories that several tasks may write to.
+pub(crate) fn held_names(task: &Task) -> Vec<String> {
+    let shared = task
+        .directories()
+        .filter(|it| it.consistency() == MountConsistency::Overlap);
+    let paths = shared.filter_map(|mount| fixed_name(task, mount));
+    paths.chain(local_names(task)).collect()
 }
 
 /// Returns the names of the shared `volumes` that the task mounts without defining them. On a node

@@ -1,6 +1,6 @@
 //! Tells which volumes a slot's next task mounts, and to which it returns.
 
-use swarm_proto::v1::{ClusterVolume, Endpoint, Node, NodeDescription, Service, Task};
+use swarm_proto::v1::{ClusterVolume, Endpoint, Node, Service, Task};
 use swarm_store::State;
 
 use crate::scheduler::filter::Needs;
@@ -41,30 +41,23 @@ pub fn mounts_volume(state: &State, task: &Task, volume: &ClusterVolume) -> bool
     };
     match state.node(&volume.node_id) {
         Some(node) => is_mounted_on(node),
-        None => is_mounted_on(&Node {
-            id: volume.node_id.clone(),
-            description: Some(NodeDescription {
-                hostname: volume.hostname.clone(),
-                ..NodeDescription::default()
-            }),
-            ..Node::default()
-        }),
+        None => is_mounted_on(&volume.former_node()),
     }
 }
 
 /// Whether the task's slot returns to the volume.
 ///
-/// A service that was removed and created again inherits the volumes of its name, except on nodes
-/// that its constraints exclude: the user has asked for another place.
+/// That includes a service that was removed and created again. A slot that has only waited for the
+/// volume has no service ID in its binding, and its constraints may choose another copy.
 #[must_use]
 pub fn returns_to(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
     let binding = volume
         .bindings
         .iter()
         .find(|binding| binding.service_name == task.service_name() && binding.slot == task.slot);
-    binding.is_some_and(|binding| {
-        binding.service_id == task.service_id || !is_excluded(state, task, volume)
-    }) && mounts_volume(state, task, volume)
+    binding
+        .is_some_and(|binding| !binding.service_id.is_empty() || !is_excluded(state, task, volume))
+        && mounts_volume(state, task, volume)
 }
 
 /// Whether the task's constraints exclude the volume's node.

@@ -1,16 +1,19 @@
 //! Tests of placement by volumes, with the real orchestrator and scheduler.
 
+mod followers;
+mod one_copy;
+
 use std::time::Duration;
 
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    NodeAvailability, NodeState, ReplicatedJob, Service, ServiceMode, UpdateConfig, UpdateOrder,
-    VolumeScope,
+    MountConsistency, NodeAvailability, NodeState, ReplicatedJob, Service, ServiceMode,
+    UpdateConfig, UpdateOrder, VolumeScope,
 };
 use swarm_proto::volume_record::SCOPE_LABEL;
 
 use crate::scheduler::rebalance;
-use crate::test_cluster::volumes::{mount, mounts};
+use crate::test_cluster::volumes::{copy_each, mount, mounts};
 use crate::test_cluster::{TestCluster, container, global, placement};
 
 /// Returns a cluster of three nodes, in which the service "db" runs on n1 with the volume "data".
@@ -40,6 +43,10 @@ fn of_type(kind: &'static str) -> impl Fn(&mut Service) {
     move |service| mount(service, "v").volume_options = [("type".into(), kind.into())].into()
 }
 
+fn overlapping(service: &mut Service) {
+    mount(service, "data").set_consistency(MountConsistency::Overlap);
+}
+
 #[track_caller]
 fn assert_waits(world: &mut TestCluster, service: &str, fragments: &[&str]) {
     world.settle();
@@ -61,7 +68,17 @@ fn a_slot_waits_for_its_holder_until_its_volume_is_forgotten() {
     );
     world.remove_node("n1");
     assert_waits(&mut world, "db", &["n1, which is no longer in the cluster"]);
-    world.change_volume("data@n1", |volume| volume.bindings.clear());
+    world.forget_volume("data", "n1");
+    world.settle();
+    assert_eq!(world.running("db").len(), 1);
+}
+
+#[test]
+fn forgetting_a_volume_frees_its_slot_although_its_node_is_up() {
+    let mut world = with_db();
+    world.set_availability("n1", NodeAvailability::Drain);
+    assert_waits(&mut world, "db", &["`swarm volume forget data --node n1`"]);
+    world.forget_volume("data", "n1");
     world.settle();
     assert_eq!(world.running("db").len(), 1);
 }
@@ -80,7 +97,7 @@ fn a_slot_waits_for_a_missing_volume_and_follows_its_record() {
 }
 
 #[test]
-fn a_recreated_service_returns_to_its_volume_unless_its_constraints_exclude_the_node() {
+fn a_recreated_service_waits_for_its_volume_whatever_its_constraints() {
     let mut world = with_db();
     world.set_availability("n1", NodeAvailability::Pause);
     recreate(&mut world, &[]);
@@ -88,7 +105,7 @@ fn a_recreated_service_returns_to_its_volume_unless_its_constraints_exclude_the_
 
     let mut world = with_db();
     recreate(&mut world, &["node.id==n2"]);
-    assert_eq!(world.nodes_of("db2"), ["n2"]);
+    assert_waits(&mut world, "db2", &["its volumes are on n1", "not met"]);
 
     let mut world = with_db();
     world.change_service("db", |s| {
@@ -118,31 +135,35 @@ fn a_slot_with_one_restored_volume_is_not_sent_back_to_its_down_node() {
 }
 
 #[test]
-fn a_second_volume_elsewhere_blocks_a_slot_only_if_the_slot_is_bound_to_it() {
-    let mut world = with_db();
-    world.add_volume("logs", "n2", VolumeScope::Local);
-    world.change_service("db", mounts(&["logs"]));
-    world.settle_for(100);
-    assert_eq!(world.nodes_of("db"), ["n1"]);
-    let bindings = world.volume("data@n1").bindings;
-    world.change_volume("logs@n2", |volume| volume.bindings = bindings);
-    world.set_image("db", "v2");
-    assert_waits(
-        &mut world,
-        "db",
-        &["different nodes", "move logs n1 --from n2"],
-    );
-    // Either namesake would make that move fail.
-    world.add_volume("data", "n2", VolumeScope::Local);
-    let removal = "delete the data in data on n2, so first save what you need from there; then \
-        run `swarm volume rm data --node n2`; then run `swarm volume move logs";
-    assert_waits(&mut world, "db", &[removal]);
-    world.add_volume("logs", "n1", VolumeScope::Local);
-    let removals = [
-        "run `swarm volume rm logs --node n1`",
-        "run `swarm volume rm data --node n2`",
-    ];
-    assert_waits(&mut world, "db", &removals);
+fn a_second_volume_elsewhere_blocks_a_slot() {
+    for is_bound in [false, true] {
+        let mut world = with_db();
+        world.add_volume("logs", "n2", VolumeScope::Local);
+        if is_bound {
+            let bindings = world.volume("data@n1").bindings;
+            world.change_volume("logs@n2", |volume| volume.bindings = bindings);
+        }
+        world.change_service("db", mounts(&["logs"]));
+        let advice = ["different nodes", "move logs n1 --from n2"];
+        assert_waits(&mut world, "db", &advice);
+        // Either namesake would make that move fail.
+        world.add_volume("data", "n2", VolumeScope::Local);
+        let removal = "delete the data in data on n2, so first save what you need from there; then \
+            run `swarm volume rm data --node n2`; then run `swarm volume move logs";
+        assert_waits(&mut world, "db", &[removal]);
+        world.add_volume("logs", "n1", VolumeScope::Local);
+        if is_bound {
+            let removals = [
+                "run `swarm volume rm logs --node n1`",
+                "run `swarm volume rm data --node n2`",
+            ];
+            assert_waits(&mut world, "db", &removals);
+        } else {
+            world.settle_for(100);
+            assert_eq!(world.running("db")[0].named_volumes().count(), 2);
+            assert_eq!(world.nodes_of("db"), ["n1"]);
+        }
+    }
 }
 
 #[test]
@@ -221,7 +242,7 @@ fn a_shared_volume_that_the_mount_does_not_define_needs_a_node_that_has_it() {
 }
 
 #[test]
-fn a_holder_attracts_one_replica_and_every_task_of_a_job() {
+fn a_holder_gets_every_replica_and_every_task_of_a_job() {
     let mut world = with_db();
     world.service("job", 0, |service| {
         mount(service, "data");
@@ -235,9 +256,9 @@ fn a_holder_attracts_one_replica_and_every_task_of_a_job() {
     });
     world.settle();
     assert_eq!(world.nodes_of("job"), ["n1"; 3]);
-    world.service("web", 3, mounts(&["data"]));
+    world.service("web", 3, overlapping);
     world.settle();
-    assert_eq!(world.nodes_of("web"), ["n1", "n0", "n2"]);
+    assert_eq!(world.nodes_of("web"), ["n1"; 3]);
 }
 
 #[test]
@@ -252,7 +273,7 @@ fn a_holder_attracts_each_replica_for_which_it_has_a_volume_of_its_own() {
 }
 
 #[test]
-fn a_new_slot_prefers_the_original_copy() {
+fn the_first_replica_with_a_copy_each_prefers_the_original_one() {
     let mut world = TestCluster::with_volumes(4);
     for node in ["n1", "n2", "n3"] {
         world.add_volume("data", node, VolumeScope::Local);
@@ -261,7 +282,7 @@ fn a_new_slot_prefers_the_original_copy() {
         volume.created_beside = vec!["n3".into()]
     });
     world.change_volume("data@n2", |volume| volume.missing = true);
-    world.service("s", 2, mounts(&["data"]));
+    world.service("s", 2, copy_each("data"));
     world.settle();
     assert_eq!(world.nodes_of("s"), ["n3", "n1"]);
 }
@@ -282,7 +303,7 @@ fn services_that_are_deployed_together_share_their_new_volume() {
 fn a_start_first_update_stays_on_the_node_even_before_the_volume_is_recorded() {
     let mut world = TestCluster::with_volumes(3);
     world.service("db", 1, |service| {
-        mount(service, "data").set_consistency(swarm_proto::v1::MountConsistency::Overlap);
+        mount(service, "data").set_consistency(MountConsistency::Overlap);
         service.spec.as_mut().unwrap().update = Some(UpdateConfig {
             order: UpdateOrder::StartFirst.into(),
             ..UpdateConfig::default()
@@ -333,21 +354,6 @@ fn rebalancing_moves_tasks_only_if_no_data_stays_behind() {
 }
 
 #[test]
-fn a_new_slot_prefers_the_volume_of_a_service_to_one_that_was_used_later() {
-    let mut world = with_db();
-    world.change_volume("data@n1", |volume| {
-        volume.created_beside = vec!["n2".into()]
-    });
-    world.add_volume("data", "n2", VolumeScope::Local);
-    world.change_volume("data@n2", |volume| {
-        volume.details.as_mut().unwrap().in_use = true
-    });
-    world.service("backup", 1, mounts(&["data"]));
-    world.settle();
-    assert_eq!(world.nodes_of("backup"), ["n1"]);
-}
-
-#[test]
 fn an_anonymous_volume_attracts_a_slot_that_names_it() {
     let mut world = TestCluster::with_volumes(3);
     world.add_volume("0a1b", "n2", VolumeScope::Ephemeral);
@@ -379,7 +385,7 @@ fn an_imported_slot_starts_only_on_the_node_that_its_label_names() {
 }
 
 #[test]
-fn a_renamed_service_waits_for_the_node_with_its_data_unless_it_excludes_that() {
+fn a_renamed_service_waits_for_the_node_with_its_data_even_if_it_excludes_that() {
     let mut world = with_db();
     world.set_node_state("n1", NodeState::Down);
     world.remove_service("db");
@@ -394,22 +400,19 @@ fn a_renamed_service_waits_for_the_node_with_its_data_unless_it_excludes_that() 
         placement(service).constraints = vec!["node.id==n2".into()];
     });
     world.set_node_state("n1", NodeState::Ready);
-    world.settle();
-    assert_eq!(
-        [world.nodes_of("renamed"), world.nodes_of("apart")],
-        [["n1"], ["n2"]]
-    );
+    assert_waits(&mut world, "apart", &["its volumes are on n1", "not met"]);
+    assert_eq!(world.nodes_of("renamed"), ["n1"]);
 }
 
 #[test]
 fn each_slot_of_a_renamed_service_gets_the_data_of_its_number() {
     let mut world = TestCluster::with_volumes(3);
     world.add_volume("data", "n2", VolumeScope::Local);
-    world.service("db", 4, mounts(&["data"]));
+    world.service("db", 3, copy_each("data"));
     world.settle_volumes();
     let before = world.nodes_of("db");
     world.remove_service("db");
-    world.service("renamed", 4, mounts(&["data"]));
+    world.service("renamed", 3, copy_each("data"));
     world.settle();
     assert_eq!(world.nodes_of("renamed"), before);
 }

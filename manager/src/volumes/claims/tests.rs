@@ -110,7 +110,8 @@ fn a_forged_claim_takes_no_slot() {
 #[test]
 fn a_global_slot_waits_for_the_volume_of_its_hosts_former_node() {
     let mut world = World::new();
-    let db = service("db", "data");
+    let mut db = service("db", "data");
+    db.spec.get_or_insert_default().mode = crate::test_cluster::global();
     world.write([create(db.clone()), create(task("t1", &db, 0, "n1"))]);
     world.bind("t1", Some(copy("a", "data")), true).unwrap();
     world.restore(true);

@@ -8,7 +8,7 @@ use tonic::Code;
 
 use super::*;
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
-use crate::volumes::testing::{World, mounts, service, task};
+use crate::volumes::testing::{World, mounts, one_per_node, service, task, with_replicas};
 use crate::volumes::{admin, assignments, reconciler};
 
 const PATH: &str = "/srv/my data";
@@ -220,7 +220,7 @@ fn the_claim_of_another_node_takes_no_slot() {
 #[test]
 fn a_slot_keeps_its_hostname_in_a_directory_that_the_backup_has_for_another_slot() {
     let mut world = World::new();
-    world.write([create(database())]);
+    world.write([create(one_per_node(with_replicas(database(), 2)))]);
     start(&mut world, "t1", "n1").unwrap();
     world.write([create(task("other", &database(), 2, "n2"))]);
     start(&mut world, "other", "n2").unwrap();

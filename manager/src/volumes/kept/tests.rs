@@ -400,14 +400,14 @@ fn a_slot_that_returns_to_files_which_no_volume_has_taken_is_warned() {
 }
 
 #[test]
-fn a_volume_that_starts_from_kept_files_is_not_called_empty() {
+fn kept_files_start_no_second_copy_of_a_name() {
     let mut world = World::with_kept_log();
     world.report("n2", [copy("other", "wal")]);
     let db = world.change_mounts(|it| it.push(named("wal", "/log")));
     world.write([create(task("t2", &db, 1, "n1"))]);
     let said = world.bind("t2", Some(copy("wal", "wal")), true);
-    let said = said.unwrap().unwrap().message;
-    assert!(said.starts_with("got a new volume wal on n1"), "{said}");
+    let refusal = said.unwrap_err();
+    assert!(refusal.message().contains("wal is on n2"), "{refusal}");
 }
 
 #[test]

@@ -1,32 +1,10 @@
 //! Tests of `warnings.rs`.
 
-use swarm_store::testing::{create, report};
-
 use super::*;
-use crate::volumes::testing::{World, constrained, copy, mounts, pairs, service, task, with};
+use crate::volumes::testing::{World, constrained, copy, mounts, pairs, service, with};
 
 fn warnings(world: &World, service: &Service) -> String {
     of_service(&world.state, service).join("\n")
-}
-
-#[test]
-fn an_empty_copy_is_predicted_and_then_stated() {
-    let mut world = World::with_database();
-    assert_eq!(warnings(&world, &service("db", "data")), "");
-    assert_eq!(warnings(&world, &service("job", "data")), "");
-    let mut scaled = service("db", "data");
-    scaled.spec.as_mut().unwrap().replicate(2, None);
-    assert!(warnings(&world, &scaled).contains("nodes other than n1 each get a new, empty volume"));
-    mounts(&mut scaled)[0].source = "data-{{.Task.Slot}}".to_owned();
-    assert_eq!(warnings(&world, &scaled), "");
-
-    let job = constrained(service("job", "data"), "node.hostname==n2");
-    assert!(warnings(&world, &job).starts_with("service job: volume data is on n1, where"));
-    world.write([create(job.clone()), create(task("t2", &job, 1, "n2"))]);
-    world.bind("t2", Some(copy("b", "data")), true).unwrap();
-    assert!(warnings(&world, &job).contains("a new, empty volume data was created on n2"));
-    world.write([report("t2", TaskState::Running, 1)]);
-    assert!(warnings(&world, &job).contains("volume data on n2 is a separate copy"));
 }
 
 #[test]

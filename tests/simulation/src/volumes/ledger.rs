@@ -1,7 +1,7 @@
 //! Writes the tasks' records, remembers them, and checks that no volume or slot loses any.
 //!
 //! Only local volumes have records. A slot's claim to its records ends when a user gives up their
-//! volume: by removing it, forgetting it, or removing its node by force.
+//! volume: by removing it or forgetting it.
 //!
 //! Restores take records from slots and volumes, so their scenario leaves the judgement to `content`.
 
@@ -140,7 +140,7 @@ pub fn counts() -> Counts {
 }
 
 /// Checks that the volumes of a starting task have everything that its slot has written, and no
-/// other writer from that slot.
+/// other writer from that slot unless their mounts allow it.
 pub fn check_start(host: HostId, task: &str) -> Result<(), String> {
     LEDGER.with_borrow_mut(|ledger| ledger.check_start(host, task))
 }
@@ -292,7 +292,8 @@ impl Ledger {
                     && other.volumes.contains(name)
                     && self.stores[host].is_running(id)
             });
-            if let Some((other, _)) = writer.filter(|_| copy.volume.scope() == VolumeScope::Local) {
+            let is_exclusive = copy.volume.scope() == VolumeScope::Local && !user.may_overlap;
+            if let Some((other, _)) = writer.filter(|_| is_exclusive) {
                 return Err(format!(
                     "task {task} of {}.{} starts on h{host} while task {other} writes to volume {name}",
                     user.service, user.slot
@@ -406,15 +407,19 @@ impl Ledger {
     /// Ends the slots' claims to a volume, if this change of its record is a user's doing.
     fn release(&mut self, change: &Change, old: &ClusterVolume, new: Option<&ClusterVolume>) {
         let history = self.histories.entry(old.id.clone()).or_default();
-        let is_requested = history.may_release || change.state.node(&old.node_id).is_none();
+        // The removal of a node takes only the records without slots, and ends no claim.
+        let is_unneeded = old.bindings.is_empty() && change.state.node(&old.node_id).is_none();
+        let is_requested = history.may_release || is_unneeded;
         let is_released = new.is_none_or(|new| new.bindings.is_empty() && !old.bindings.is_empty());
         if !is_requested || !is_released {
             return;
         }
-        tracing::info!(volume = old.name(), old.id, "a volume is given up");
-        self.counts.given_up += 1;
-        history.released_at = change.index;
-        self.claims.retain(|_, (id, _)| *id != old.id);
+        if history.may_release {
+            tracing::info!(volume = old.name(), old.id, "a volume is given up");
+            self.counts.given_up += 1;
+            history.released_at = change.index;
+            self.claims.retain(|_, (id, _)| *id != old.id);
+        }
         let is_usable = |copy: &SimCopy| {
             copy.volume.role() != VolumeRole::Superseded && copy.volume.id() == old.id
         };

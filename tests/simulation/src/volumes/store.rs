@@ -15,7 +15,8 @@ use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_engine::{ContainerError, Ending};
 use swarm_proto::standby;
 use swarm_proto::v1::{
-    Mount, PromotedCopy, StoredStandby, Task, TransferReceipt, Volume, VolumeReport, VolumeRole,
+    Mount, MountConsistency, PromotedCopy, StoredStandby, Task, TransferReceipt, Volume,
+    VolumeReport, VolumeRole,
 };
 use swarm_runtime::ContainerState;
 use swarm_runtime::fake::FakeRuntime;
@@ -47,6 +48,8 @@ pub struct User {
     pub slot: u64,
     /// The names of its volumes.
     pub volumes: BTreeSet<String>,
+    /// Whether it has a mount with `consistency=overlap`.
+    pub may_overlap: bool,
 }
 
 /// The contents of a store.
@@ -335,6 +338,8 @@ impl TaskVolumes for SimVolumes {
             let user = contents.users.entry(task.id.clone()).or_default();
             (user.service, user.slot) = (task.service_name().to_owned(), task.slot);
             user.volumes.insert(name.clone());
+            let mut mounts = task.named_volumes();
+            user.may_overlap = mounts.any(|it| it.consistency() == MountConsistency::Overlap);
             Ok(self.data_dir(name))
         })
         .await

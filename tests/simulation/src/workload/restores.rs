@@ -174,6 +174,7 @@ impl User {
         }
         scenario::with(|scenario| scenario.wants_standbys = true);
         let mut client = self.client();
+        client.deploy_if_missing(DB).await;
         let state = check::newest().ok_or("there is no manager")?;
         client.deploy(DB, &state).await;
         world::sleep(SECOND).await;
@@ -269,12 +270,18 @@ impl Client {
     /// Creates the services that the cluster lacks.
     async fn deploy_missing(&mut self) {
         for template in SERVICES {
-            while let Some(state) =
-                check::newest().filter(|it| it.service_by_name(template.0).is_none())
-            {
-                self.deploy(template, &state).await;
-                world::sleep(POLL_INTERVAL).await;
+            self.deploy_if_missing(template).await;
+        }
+    }
+
+    async fn deploy_if_missing(&mut self, template: Template) {
+        while let Some(state) =
+            check::newest().filter(|it| it.service_by_name(template.0).is_none())
+        {
+            if let Some(refusal) = self.deploy(template, &state).await {
+                self.follow_refusal(&refusal).await;
             }
+            world::sleep(POLL_INTERVAL).await;
         }
     }
 }

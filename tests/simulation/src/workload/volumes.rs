@@ -10,10 +10,10 @@ use swarm_proto::v1::volume_control_client::VolumeControlClient;
 use swarm_proto::v1::volume_moves_client::VolumeMovesClient;
 use swarm_proto::v1::{
     ClusterVolume, ContainerSpec, CreateServiceRequest, EvacuateVolumesRequest,
-    ForgetVolumeRequest, GlobalMode, Mount, MountType, MoveRequest, MoveVolumeRequest,
-    NodeAvailability, RemoveServiceRequest, ReplicatedMode, RestartPolicy, ServiceMode,
-    ServiceSpec, StackHead, TaskSpec, UndoStackRequest, UpdateServiceRequest, VolumeRef,
-    VolumeRole,
+    ForgetVolumeRequest, GlobalMode, Mount, MountConsistency, MountType, MoveRequest,
+    MoveVolumeRequest, NodeAvailability, RemoveServiceRequest, ReplicatedMode, RestartPolicy,
+    ServiceMode, ServiceSpec, StackHead, TaskSpec, UndoStackRequest, UpdateServiceRequest,
+    VolumeRef, VolumeRole,
 };
 use swarm_store::State;
 use tonic::transport::Channel;
@@ -36,10 +36,15 @@ const PER_NODE: &str = "spool";
 pub(super) const DB: Template = ("db", 1, &["db-data", "db-log"]);
 /// The service with a volume for each slot.
 pub(super) const SHARDS: Template = ("shards", 3, &["shard-{{.Task.Slot}}"]);
+/// Another program on a volume of [`DB`]. Its second replica must be refused.
+const CRON: Template = ("db-cron", 2, &["db-data"]);
+/// Replicas that share a volume of [`DB`] with `consistency=overlap`.
+const WORKERS: Template = ("db-workers", 2, &["db-data"]);
 /// The services that are created and removed at random, always under these names.
-const SERVICES: [Template; 5] = [
+const SERVICES: [Template; 6] = [
     DB,
-    ("db-reader", 2, &["db-data"]),
+    CRON,
+    WORKERS,
     SHARDS,
     ("web", 2, &[SHARED]),
     ("collector", 0, &[PER_NODE]),
@@ -62,7 +67,7 @@ pub enum Operation {
     RemoveService,
     /// Removes a service and creates it again while its tasks stop.
     Recreate,
-    /// Deploys [`STACK`] with its service under any of its names.
+    /// Deploys [`STACK`] with its service under any of its names, sometimes without pruning.
     Rename,
     /// Rolls that stack back.
     Undo,
@@ -107,6 +112,9 @@ impl Client {
                     pairs::begin(operation);
                 }
             }
+            if let Some(state) = check::newest().filter(|_| self.rng.once_in(3)) {
+                self.tend_volumes(&state).await;
+            }
         }
         loop {
             world::sleep(SECOND / 2).await;
@@ -115,6 +123,7 @@ impl Client {
                 for volume in state.volumes_after("").filter(|it| it.missing) {
                     self.forget(volume).await;
                 }
+                self.tend_volumes(&state).await;
                 self.reunite(&state).await;
                 self.move_last(&state).await;
             }
@@ -146,7 +155,11 @@ impl Client {
             }
             Operation::Rename => {
                 let name = *self.rng.pick(&NAMES)?;
-                self.deploy_stack_with(name).await;
+                let prune = !self.rng.once_in(5);
+                let outcome = self.deploy_stack_with(name, prune).await;
+                if matches!(outcome, Outcome::Done(())) && !prune {
+                    check_not_doubled(name, state);
+                }
             }
             Operation::Undo => {
                 let request = UndoStackRequest {
@@ -198,21 +211,26 @@ impl Client {
     }
 
     /// Deploys [`STACK`] with its service under this name.
-    pub(super) async fn deploy_stack_with(&mut self, name: &'static str) -> bool {
+    pub(super) async fn deploy_stack_with(
+        &mut self,
+        name: &'static str,
+        prune: bool,
+    ) -> Outcome<()> {
         let head = StackHead {
             name: STACK.to_owned(),
-            prune: true,
+            prune,
             ..StackHead::default()
         };
         let service = self.draw((name, 2, &["queue-{{.Task.Slot}}"]));
-        let sent = self.send(vec![Part::Head(head), Part::Service(service)]);
-        matches!(sent.await, Outcome::Done(()))
+        self.send(vec![Part::Head(head), Part::Service(service)])
+            .await
     }
 
     /// Takes the next step towards moving the volume of [`LAST`], or reports that it has moved.
     async fn move_last(&mut self, state: &State) {
         if state.service_by_name(LAST.0).is_none() {
-            return self.deploy(LAST, state).await;
+            self.deploy(LAST, state).await;
+            return;
         }
         let mut volumes = state.volumes_named(LAST.0);
         let Some(volume) = volumes.find(|volume| !volume.bindings.is_empty()) else {
@@ -231,12 +249,8 @@ impl Client {
     /// on its own, and its task then waits for the user.
     async fn reunite(&mut self, state: &State) {
         let (service, _, names) = DB;
-        let bound = |name| {
-            state
-                .volumes_named(name)
-                .find(|one| one.is_bound_to(service, 1))
-        };
-        let (Some(data), Some(log)) = (bound(names[0]), bound(names[1])) else {
+        let needed = |name| needed_by(state, service, name);
+        let (Some(data), Some(log)) = (needed(names[0]), needed(names[1])) else {
             return;
         };
         let is_moving = |volume: &ClusterVolume| state.active_move_of(&volume.id).is_some();
@@ -261,10 +275,16 @@ impl Client {
                 autoscale: None,
             }),
         };
+        let mut mounts = Vec::from_iter(volumes.iter().copied().map(mount));
+        if name == WORKERS.0 {
+            mounts[0].set_consistency(MountConsistency::Overlap);
+        }
         let task = TaskSpec {
             container: Some(ContainerSpec {
                 image: format!("registry.example/app:{}", self.rng.below(2)),
-                mounts: volumes.iter().copied().map(mount).collect(),
+                // Each service is another program, except under the names of a rename.
+                args: vec![name.trim_end_matches(char::is_numeric).to_owned()],
+                mounts,
                 ..Default::default()
             }),
             restart: Some(RestartPolicy {
@@ -282,17 +302,17 @@ impl Client {
         }
     }
 
-    /// Creates the service, or scales it and possibly replaces its tasks.
+    /// Creates the service, or scales it and possibly replaces its tasks. Returns the refusal, if any.
     pub(super) async fn deploy(
         &mut self,
         template @ (name, replicas_max, _): Template,
         state: &State,
-    ) {
+    ) -> Option<Status> {
         if replicas_max == 0 && scenario::machines() > GLOBAL_MAX {
-            return;
+            return None;
         }
         let spec = Some(self.draw(template));
-        if let Some(service) = state.service_by_name(name) {
+        let refusal = if let Some(service) = state.service_by_name(name) {
             let request = UpdateServiceRequest {
                 replace_route_options: true,
                 service_id: service.id.clone(),
@@ -300,12 +320,16 @@ impl Client {
                 spec,
             };
             self.write(|mut client| async move { client.update_service(request).await })
-                .await;
+                .await
+                .refusal()
         } else {
             let request = CreateServiceRequest { spec };
             self.write(|mut client| async move { client.create_service(request).await })
-                .await;
-        }
+                .await
+                .refusal()
+        };
+        check_one_writer();
+        refusal
     }
 
     /// Asks to move the volume to a random node, which the managers may refuse.
@@ -351,6 +375,39 @@ impl Client {
             let outcome = self.classify(response);
             self.wrote(&outcome);
         }
+    }
+}
+
+/// Checks that [`CRON`] has not got its second replica.
+fn check_one_writer() {
+    let replicas = check::newest().and_then(|state| {
+        let spec = state.service_by_name(CRON.0)?.spec.as_ref()?;
+        spec.replicated()?.replicas
+    });
+    if replicas > Some(1) {
+        check::report_violation(format!("{} has several writing replicas", CRON.0));
+    }
+}
+
+/// Checks that a deployment has not added the service `name` beside one with another of the [`NAMES`].
+fn check_not_doubled(name: &str, before: &State) {
+    let Some(after) = check::newest().filter(|_| before.service_by_name(name).is_none()) else {
+        return;
+    };
+    let names = NAMES
+        .iter()
+        .filter(|it| after.service_by_name(it).is_some());
+    if names.count() > 1 {
+        check::report_violation(format!("a rename to {name} was accepted without --prune"));
+    }
+}
+
+/// Returns the volume called `name` that the service's first slot is bound to, or else will take.
+fn needed_by<'a>(state: &'a State, service: &str, name: &str) -> Option<&'a ClusterVolume> {
+    let copies = Vec::from_iter(state.volumes_named(name).map(|it| &**it));
+    match copies[..] {
+        [only] if state.service_by_name(service).is_some() => Some(only),
+        _ => copies.iter().copied().find(|it| it.is_bound_to(service, 1)),
     }
 }
 

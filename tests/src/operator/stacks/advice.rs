@@ -226,6 +226,38 @@ pub(super) fn choose_copies(world: &World) -> Result<()> {
     Ok(())
 }
 
+/// Removes the unused copies of the volumes that slots have elsewhere, if `text` says that a new slot
+/// cannot choose among the copies of a name. Returns whether it says so.
+pub(super) fn remove_spare_copies(world: &World, text: &str) -> bool {
+    if !text.contains(" has separate copies on ") {
+        return false;
+    }
+    // A copy that is in dispute may have the newer data.
+    let list = "swarm volume ls --all-nodes --format '{{.Name}}|{{.Node}}|{{.State}}|{{.UsedBy}}'";
+    let listing = choose_copies(world).and_then(|()| query(CONSOLE, list));
+    for (name, host) in spare_copies(&listing.unwrap_or_default()) {
+        // The next deployment shows whether it has worked.
+        let _ = world.run(&format!("swarm volume rm {name} --node {host}"));
+    }
+    true
+}
+
+/// Returns the name and the host of each unused volume without slots whose namesake has some. Each line
+/// of `listing` is "NAME|NODE|STATE|SLOTS".
+fn spare_copies(listing: &str) -> Vec<(&str, &str)> {
+    let rows = Vec::from_iter(listing.lines().map(|it| Vec::from_iter(it.split('|'))));
+    let has_slots = |wanted: &str| {
+        rows.iter().any(
+            |row| matches!(row[..], [name, _, _, slots] if name == wanted && !slots.is_empty()),
+        )
+    };
+    let spare = rows.iter().filter_map(|row| match row[..] {
+        [name, host, "unused", ""] if has_slots(name) => Some((name, host)),
+        _ => None,
+    });
+    spare.collect()
+}
+
 /// Moves volumes that one task mounts to one node, with the commands in `text`.
 pub(super) fn reunite(world: &World, text: &str) {
     let Some(line) = text.lines().find(|it| it.contains("on different nodes")) else {
@@ -258,6 +290,12 @@ mod tests {
             Vec::from_iter(all),
             [&["swarm a db.1", "swarm b"][..], &["swarm d"]]
         );
+    }
+
+    #[test]
+    fn a_spare_copy_has_no_slot_and_is_not_the_only_one() {
+        let listing = "db|h1|unused|app_db.1\ndb|h2|unused|\ndb|h3|standby|\nold|h2|unused|";
+        assert_eq!(spare_copies(listing), [("db", "h2")]);
     }
 
     #[test]

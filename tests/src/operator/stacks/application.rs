@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 use super::store::{self, Storage, Store};
@@ -52,17 +52,17 @@ pub(super) struct Application {
 }
 
 impl Sidecar {
-    /// Draws one for the data of any store, or for two volumes whose names are each of one slot.
+    /// Draws one for the data of any store, or for two volumes. It would need a constraint to choose
+    /// among the copies of a [`Storage::PerNode`].
     fn draw(rng: &mut StdRng, stores: &[Store]) -> Self {
         let mut owners =
             Vec::from_iter((0..stores.len()).filter(|it| {
                 stores[*it].owner == stores[*it].id && stores[*it].data("").is_some()
             }));
+        owners.retain(|it| stores[*it].storage != Storage::PerNode);
         owners.shuffle(rng);
         let mut sole = owners.clone();
-        sole.retain(|it| {
-            stores[*it].volume("").is_some() && stores[*it].storage != Storage::PerNode
-        });
+        sole.retain(|it| stores[*it].volume("").is_some());
         let mounted = if sole.len() > 1 && rng.random_ratio(2, 3) {
             sole[..2].to_vec()
         } else {
@@ -77,10 +77,17 @@ impl Sidecar {
 }
 
 impl Application {
-    pub(super) fn draw(rng: &mut StdRng) -> Self {
-        use Storage::{Bind, Named, Nothing, Pair, PerNode, Shared, Templated};
+    pub(super) fn draw(seed: u64, nodes: usize) -> Self {
+        use Storage::{Bind, Named, Nothing, Overlap, Pair, PerNode, Shared, Templated};
+        let rng = &mut StdRng::seed_from_u64(seed);
+        // A copy for each replica takes two nodes.
+        let one_name = if nodes == 1 || seed.is_multiple_of(2) {
+            Overlap
+        } else {
+            PerNode
+        };
         let mut kinds = vec![
-            Named, Named, Pair, PerNode, Templated, Shared, Bind, Nothing,
+            Named, Named, Pair, one_name, Templated, Shared, Bind, Nothing,
         ];
         kinds.shuffle(rng);
         kinds.truncate(rng.random_range(3..=4));

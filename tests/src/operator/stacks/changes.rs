@@ -1,18 +1,17 @@
 //! Operations that change the stack's file or its services.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use swarm_lab::wait_until;
 
+use super::advice;
 use super::application::Application;
-use super::judge::{announces_loss, names};
 use super::store::Storage;
 use super::violation::Rule;
 use super::world::World;
 use crate::cluster::WAIT_TIMEOUT;
-use crate::operator::site::CONSOLE;
 
 const WAITING: &str = "--prune --detach=false --timeout 100s";
 
@@ -20,9 +19,32 @@ fn any_store(world: &World, rng: &mut StdRng) -> Result<usize> {
     Ok(world.slot(rng, |_| true)?.store)
 }
 
+/// Runs a script that deploys. A service that is new to a volume with several copies is refused, and the
+/// user tries again with one copy.
+fn run_deployment(world: &World, script: &str) -> Result<()> {
+    match world.run(script) {
+        Err(error) if advice::remove_spare_copies(world, &format!("{error:#}")) => {
+            world.run(script)
+        }
+        other => other,
+    }
+}
+
+/// Runs a command that would give some data a second writer. It must fail, and offer the `remedy`.
+fn expect_refusal(world: &World, command: &str, remedy: &str) -> Result<()> {
+    match world.run(command) {
+        Ok(()) => bail!("{command} has added a second writer"),
+        Err(error) if format!("{error:#}").contains(remedy) => Ok(()),
+        failed => failed,
+    }
+}
+
 /// Deploys and waits. After a success, each store must have got past its start in that version.
 fn apply(world: &World, application: &Application, flags: &str) -> Result<()> {
-    world.run(&world.deployment(application, &format!("{WAITING} {flags}"))?)?;
+    run_deployment(
+        world,
+        &world.deployment(application, &format!("{WAITING} {flags}"))?,
+    )?;
     let start = format!("start {} ", application.version);
     let started = wait_until(WAIT_TIMEOUT, "the deployed version has started", || {
         let mut stores = application.stores.iter();
@@ -82,7 +104,8 @@ pub(super) fn broken_deploy(world: &World, rng: &mut StdRng) -> Result<()> {
     let mut broken = world.wanted();
     broken.stores[any_store(world, rng)?].is_broken = true;
     broken.stores[any_store(world, rng)?].renames += 100 * rng.random_range(0..2);
-    match world.run(&world.deployment(&broken, &format!("{WAITING} --rollback-on-failure"))?) {
+    let deployment = world.deployment(&broken, &format!("{WAITING} --rollback-on-failure"))?;
+    match run_deployment(world, &deployment) {
         Ok(()) => Err(Rule::ExitStatus
             .broken("a crashing version was deployed")
             .into()),
@@ -108,14 +131,15 @@ pub(super) fn rollback(world: &World, rng: &mut StdRng) -> Result<()> {
         ));
     }
     next.stores[store].renames += 200;
-    world.run(&format!(
+    let script = format!(
         "{}; swarm stack rollback -q --detach=false {}",
         world.deployment(&next, "--prune")?,
         next.stack()
-    ))
+    );
+    run_deployment(world, &script)
 }
 
-/// Scales a store down and up again.
+/// Scales a store down and up again, and then asks for a second writer of some local data.
 pub(super) fn scale(world: &World, rng: &mut StdRng) -> Result<()> {
     let (wanted, store) = (world.wanted(), any_store(world, rng)?);
     let (service, replicas) = (wanted.service(store), wanted.stores[store].replicas);
@@ -123,7 +147,13 @@ pub(super) fn scale(world: &World, rng: &mut StdRng) -> Result<()> {
     world.run(&format!(
         "swarm service scale {detach} {service}={}; swarm service scale {service}={replicas}",
         rng.random_range(0..replicas)
-    ))
+    ))?;
+    let sole = [Storage::Named, Storage::Pair, Storage::Bind];
+    let Ok(slot) = world.slot(rng, |it| sole.contains(&wanted.stores[it.store].storage)) else {
+        return Ok(());
+    };
+    let command = format!("swarm service scale -d {}=2", wanted.service(slot.store));
+    expect_refusal(world, &command, "`consistency=overlap`")
 }
 
 pub(super) fn redeploy(world: &World, _: &mut StdRng) -> Result<()> {
@@ -136,43 +166,19 @@ pub(super) fn rename_stack(world: &World, _: &mut StdRng) -> Result<()> {
     apply(world, &world.edit(|it| it.renames += 1), "")
 }
 
-/// Renames a service. A user who forgets `--prune` is warned, and removes one of the two.
+/// Renames a service. A user who forgets `--prune` must be refused, unless the mount allows two writers.
 pub(super) fn rename_service(world: &World, rng: &mut StdRng) -> Result<()> {
     let store = any_store(world, rng)?;
-    let former = world.wanted().service(store);
     let renamed = world.edit(|it| it.stores[store].renames += 1);
-    if rng.random_ratio(1, 3) && renamed.stores[store].storage != Storage::Nothing {
-        world.facts.lock().doubled.insert(store);
-        let output = world.sh(CONSOLE, &world.deployment(&renamed, "--detach=false")?)?;
-        if rng.random() {
-            world.run(&format!("swarm service rm {}", renamed.service(store)))?;
-        } else if output
-            .lines()
-            .any(|it| announces_loss(it) && names(it, &former))
-        {
-            note_removal(world, &renamed, store);
-        }
-        anyhow::ensure!(
-            output.contains("both write to"),
-            "no warning of two writers"
-        );
-    }
-    apply(world, &renamed, "")
-}
-
-/// Notes that the user gives up what only the former of two services of a store can see.
-fn note_removal(world: &World, application: &Application, index: usize) {
-    let (store, facts) = (&application.stores[index], &mut *world.facts.lock());
-    for slot in facts.slots.iter().filter(|it| it.store == index) {
-        let private = store
-            .places(&slot.number)
-            .into_iter()
-            .filter(|it| store.is_private(&it.1));
-        facts
-            .losses
-            .discarded
-            .extend(private.map(|(path, _)| ((slot.name(), path), 0)));
-    }
+    let storage = renamed.stores[store].storage;
+    let refused =
+        if rng.random_ratio(1, 3) && !matches!(storage, Storage::Nothing | Storage::Overlap) {
+            let deployment = world.deployment(&renamed, "--detach")?;
+            expect_refusal(world, &deployment, "deploy with --prune")
+        } else {
+            Ok(())
+        };
+    apply(world, &renamed, "").and(refused)
 }
 
 /// Gives a volume another name, and returns to the first on seeing the store empty.

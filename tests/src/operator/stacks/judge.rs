@@ -133,12 +133,12 @@ impl Case<'_> {
     }
 }
 
-pub(super) fn announces_loss(text: &str) -> bool {
+fn announces_loss(text: &str) -> bool {
     LOSS_PHRASES.iter().any(|it| text.contains(it))
 }
 
 /// Whether `name` is a word of `text`.
-pub(super) fn names(text: &str, name: &str) -> bool {
+fn names(text: &str, name: &str) -> bool {
     let mut words = text.split(|it: char| !it.is_ascii_alphanumeric() && !"-_.".contains(it));
     words.any(|it| it.trim_end_matches('.') == name)
 }

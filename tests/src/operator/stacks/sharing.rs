@@ -1,4 +1,4 @@
-//! Checks that sole replicas which mount one volume or directory see the same data.
+//! Checks that the tasks which mount one volume or directory see the same data.
 
 use std::collections::BTreeSet;
 
@@ -13,16 +13,17 @@ use super::world::{World, query};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::CONSOLE;
 
-/// Returns each other service that must see a store's records, with the directory in which it has them.
+/// Returns each service whose first slot must see the records of a store's last slot, with the directory
+/// in which it has them.
 fn readers(wanted: &Application, index: usize) -> Vec<(String, String)> {
     let store = &wanted.stores[index];
-    let others = wanted.sharers(index).filter(|it| *it != index);
+    let others = wanted
+        .sharers(index)
+        .filter(|it| *it != index || store.allows_overlap(DATA));
     let mut all = Vec::from_iter(others.map(|it| (wanted.service(it), DATA.to_owned())));
     for (service, sidecar) in wanted.sidecars_of(index) {
-        // A read-only bind mount is no data, and further replicas have copies of their own.
-        if store.storage != Storage::PerNode
-            && !(sidecar.is_read_only && store.storage == Storage::Bind)
-        {
+        // A read-only bind mount is no data.
+        if !(sidecar.is_read_only && store.storage == Storage::Bind) {
             all.push((service, format!("/{}", store.owner)));
         }
     }

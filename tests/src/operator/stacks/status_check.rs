@@ -88,7 +88,8 @@ impl Sampler {
 /// Parses lines such as "web 1/2" into each desired slot's service and name.
 fn desired_slots(listing: &str) -> impl Iterator<Item = (&str, String)> {
     let services = listing.lines().filter_map(|line| {
-        let (name, replicas) = line.split_once(' ')?;
+        let mut words = line.split(' ');
+        let (name, replicas) = (words.next()?, words.next()?);
         Some((
             name,
             store_of(name)?,
@@ -108,7 +109,7 @@ mod tests {
 
     #[test]
     fn only_a_note_about_the_service_itself_accounts_for_its_silence() {
-        let slots: Vec<_> = desired_slots("a_s0-1 1/2\na_s1-0 0/0\na_client 1/1")
+        let slots: Vec<_> = desired_slots("a_s0-1 1/2 (max 1 per node)\na_s1-0 0/0\na_client 1/1")
             .map(|(_, slot)| slot)
             .collect();
         assert_eq!(slots, ["s0.1", "s0.2"]);

@@ -24,8 +24,10 @@ pub(super) enum Storage {
     Named,
     /// Also a second named volume, which must stay with the first, and an anonymous one.
     Pair,
-    /// One volume name for two replicas.
+    /// One volume name for two replicas, which `max_replicas_per_node: 1` gives a copy each.
     PerNode,
+    /// One volume that two replicas share with `consistency=overlap`.
+    Overlap,
     /// One volume for each of two slots.
     Templated,
     /// A volume whose directory all hosts reach.
@@ -106,7 +108,10 @@ impl Store {
             owner: format!("s{index}"),
             image: Image::draw(rng),
             later_mounts: Vec::new(),
-            replicas: 1 + u64::from(matches!(storage, Storage::PerNode | Storage::Templated)),
+            replicas: match storage {
+                Storage::PerNode | Storage::Overlap | Storage::Templated => 2,
+                _ => 1,
+            },
             renames: 0,
             volume_suffix: String::new(),
             is_broken: false,
@@ -132,15 +137,13 @@ impl Store {
             self.storage,
             Storage::Shared | Storage::Bind | Storage::Nothing
         );
-        is_local.then(|| self.of_slot(format!("{}{}", self.owner, self.volume_suffix), slot))
+        let name = format!("{}{}", self.owner, self.volume_suffix);
+        is_local.then(|| of_slot(name, slot, self.storage == Storage::Templated))
     }
 
-    fn of_slot(&self, name: String, slot: &str) -> String {
-        if self.storage == Storage::Templated {
-            format!("{name}-{slot}")
-        } else {
-            name
-        }
+    /// Whether its file lets several tasks write to the directory at once.
+    pub(super) fn allows_overlap(&self, path: &str) -> bool {
+        self.storage == Storage::Overlap && path == DATA
     }
 
     /// Returns what its file mounts at [`DATA`].
@@ -165,9 +168,14 @@ impl Store {
                 (CACHE.to_owned(), Backing::Ephemeral),
             ]);
         }
+        // Each slot has records of its own in the `VOLUME` that such a mount replaces.
+        let is_templated = matches!(self.storage, Storage::Templated | Storage::Overlap);
         all.extend(self.later_mounts.iter().map(|path| {
             let name = format!("{}{}", self.id, path.replace('/', "-"));
-            (path.clone(), Backing::Volume(self.of_slot(name, slot)))
+            (
+                path.clone(),
+                Backing::Volume(of_slot(name, slot, is_templated)),
+            )
         }));
         all
     }
@@ -196,11 +204,6 @@ impl Store {
             }
         }));
         all
-    }
-
-    /// Whether a second service that mounts the same data cannot see what this one writes to `backing`.
-    pub(super) fn is_private(&self, backing: &Backing) -> bool {
-        self.by_hostname || *backing == Backing::Kept
     }
 
     /// Returns the task's variable with its [`Self::places`], which it copies to the ledger.
@@ -240,7 +243,13 @@ impl Store {
     /// Returns its service, except for the command and `depends_on`, and adds its `volumes`.
     pub(super) fn service(&self, version: u64, shared: &Path, volumes: &mut Value) -> Value {
         let mounts = self.mounted("{{.Task.Slot}}").into_iter();
-        let mounts = mounts.map(|(path, backing)| mount(&backing, &path, shared, volumes));
+        let mounts = mounts.map(|(path, backing)| {
+            let mut entry = mount(&backing, &path, shared, volumes);
+            if self.allows_overlap(&path) {
+                entry["consistency"] = json!("overlap");
+            }
+            entry
+        });
         let update = json!({
             "parallelism": 0,
             "monitor": if self.is_broken { "20s" } else { "2s" },
@@ -260,11 +269,22 @@ impl Store {
             "stop_grace_period": if self.stop_records < 0 { "3s" } else { "10s" },
             "deploy": {"replicas": self.replicas, "restart_policy": {"delay": "1s"}, "update_config": update, "rollback_config": update},
         });
+        if self.storage == Storage::PerNode {
+            service["deploy"]["placement"] = json!({"max_replicas_per_node": 1});
+        }
         if self.has_check {
             service["healthcheck"] =
                 json!({"x-tcp": 6379, "start_interval": "300ms", "start_period": "1m"});
         }
         service
+    }
+}
+
+fn of_slot(name: String, slot: &str, is_templated: bool) -> String {
+    if is_templated {
+        format!("{name}-{slot}")
+    } else {
+        name
     }
 }
 

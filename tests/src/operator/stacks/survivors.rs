@@ -132,7 +132,10 @@ pub(super) fn renew_backups(world: &World) -> Result<()> {
 }
 
 fn deploy_and_restore(world: &World) -> Result<()> {
-    world.insist(CONSOLE, &world.deployment(&world.wanted(), "--detach")?)?;
+    world.insist(
+        CONSOLE,
+        &world.deployment(&world.wanted(), "--prune --detach")?,
+    )?;
     let tasks = "swarm service ps --no-trunc $(swarm service ls -q)";
     let advised = wait_until(WAIT_TIMEOUT / 2, "a task advises `node restore`", || {
         let text = query(CONSOLE, tasks)?;

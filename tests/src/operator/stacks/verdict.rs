@@ -160,8 +160,6 @@ impl<'a> Examiner<'a> {
             let text = format!("{name} has the files of an earlier image in {ASSETS}");
             self.found.push(Rule::Stale.broken(text));
         }
-        let is_doubled = is_doubled(world, slot);
-        let earlier = world.facts.lock().before.get(&name).copied().unwrap_or(0);
         for (path, backing) in present
             .places
             .iter()
@@ -174,8 +172,8 @@ impl<'a> Examiner<'a> {
             let mut late = late_records(data);
             late.retain(|it| self.late.insert((*it).to_owned()));
             // A node cannot see the writers of shared storage on other nodes.
-            let may_overlap =
-                is_doubled || (*backing == Backing::Shared && step.count(Trait::Fault) > 0);
+            let may_overlap = store.allows_overlap(path)
+                || (*backing == Backing::Shared && step.count(Trait::Fault) > 0);
             if let Some(first) = late.first().filter(|_| !may_overlap) {
                 self.found.push(Rule::Overlap.broken(format!(
                     "{name} has {} records in {path} from after a successor's first, such as {first:?}",
@@ -201,9 +199,6 @@ impl<'a> Examiner<'a> {
                 owed.partition(|it| served.contains(it.record));
             self.records += found.len();
             absent.retain(|it| self.missing.insert((path.clone(), it.record.to_owned())));
-            // The user has removed one of two services, with what it wrote to storage of its own.
-            let is_own = store.is_private(backing) || store.replicas > 1;
-            absent.retain(|it| !(is_doubled && is_own && it.index >= earlier));
             if !absent.is_empty() {
                 self.found
                     .extend(account_for(world, slot, path, backing, &absent)?);
@@ -211,17 +206,6 @@ impl<'a> Examiner<'a> {
         }
         Ok(())
     }
-}
-
-/// Whether the user has run two services for the slot's store in this step.
-fn is_doubled(world: &World, slot: &Slot) -> bool {
-    // Two deployments at once can have that result too, and then say so.
-    let service = format!("_s{}-", slot.store);
-    let names_both = |line: &str| {
-        line.split_once(": it and service ")
-            .is_some_and(|(one, rest)| one.contains(&service) && rest.contains(&service))
-    };
-    world.facts.lock().doubled.contains(&slot.store) || world.transcript().lines().any(names_both)
 }
 
 /// Prints whether the image's files are current, and then the name and the content of each file with records.
@@ -241,6 +225,7 @@ fn deploy_again(world: &World) -> Result<()> {
     let follow_advice = |error: &anyhow::Error| {
         disasters::restore_skipped(world, &format!("{error:#}"));
         advice::reunite(world, &format!("{error:#}"));
+        advice::remove_spare_copies(world, &format!("{error:#}"));
         // A newer copy would have been reported by now.
         if began.elapsed() > WAIT_TIMEOUT / 2 {
             advice::revive(world, &format!("{error:#}"));

@@ -10,7 +10,7 @@ pub(super) enum Rule {
     Unserved,
     /// Like [`Self::Unserved`], in a copy that a restore has passed over for older data.
     PassedOver,
-    /// Sole replicas that mount one volume or directory have different copies of it.
+    /// Tasks that mount one volume or directory have different copies of it.
     Split,
     /// A `VOLUME` without a mount has the files of an earlier image.
     Stale,

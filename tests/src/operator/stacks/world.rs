@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::{Mutex, MutexGuard};
+use rand::RngExt as _;
 use rand::rngs::StdRng;
-use rand::{RngExt as _, SeedableRng as _};
 use serde_json::Value;
 use swarm_lab::{Lab, LabConfig, wait_until};
 
@@ -53,15 +53,11 @@ impl Slot {
 pub(super) struct Facts {
     /// The running slots before the step.
     pub(super) slots: Vec<Slot>,
-    /// What was acknowledged before the step.
-    pub(super) before: Marks,
     /// What was acknowledged when the last complete backup began.
     pub(super) backed_up: Marks,
     /// The findings before the step.
     pub(super) findings: Vec<Value>,
     pub(super) losses: Losses,
-    /// The stores on which the user has run two services in this step.
-    pub(super) doubled: BTreeSet<usize>,
     /// Whether pruning all unused volumes in this step would delete the user's data.
     pub(super) is_releasing: bool,
     /// Whether one operation of this step may move data to a host that the other loses.
@@ -93,7 +89,7 @@ impl World {
             DISK_MEGABYTES,
             file_system,
         )?;
-        let application = Application::draw(&mut StdRng::seed_from_u64(seed));
+        let application = Application::draw(seed, nodes);
         application.stores.iter().for_each(|it| eprintln!("{it:?}"));
         application
             .sidecars
@@ -123,8 +119,6 @@ impl World {
         facts.is_relocating = step.count(Trait::Data) > 1;
         facts.has_two_faults = step.count(Trait::Fault) > 1;
         facts.losses = Losses::default();
-        facts.doubled.clear();
-        facts.before = self.ledger.marks();
     }
 
     pub(super) fn hosts(&self) -> &'static [&'static str] {

@@ -247,7 +247,7 @@ fn a_backup_is_restored_on_three_new_hosts() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
     cluster.script("h2", "swarm leave")?;
     cluster.script("h1", &format!("printf hunter2 | swarm secret create key -; swarm network create -d overlay net
-        swarm service create -q --name web --replicas 3 --network net --secret key --mount source=data,target=/data -p 80 nginx
+        swarm service create -q --name web --replicas 3 --network net --secret key --mount source=data,target=/data,consistency=overlap -p 80 nginx
         swarm backup {dir}/file; [ $(grep -c hunter2 {dir}/file) = 0 ]; swarm backup --every 1s /run/swarm/spoilt/backups
         until [ -f /run/swarm/spoilt ]; do rm -rf /run/swarm/spoilt && touch /run/swarm/spoilt || :; done"))?;
     let facts = cluster.script("h1", PRESERVED_STATE)?;

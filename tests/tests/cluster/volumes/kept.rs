@@ -28,12 +28,20 @@ fn store(version: &str, volumes: &[&str]) -> Value {
     })
 }
 
-fn deploy(cluster: &Cluster, services: &Value) -> Result<String> {
+/// Returns a mount of a volume that allows several writers.
+pub(super) fn shared(source: &str, target: &str) -> Value {
+    json!({"type": "volume", "source": source, "target": target, "consistency": "overlap"})
+}
+
+fn deployment(flags: &str, services: &Value) -> String {
     let file =
         json!({"services": services, "volumes": {"rows": {}, "wal": {}, "more": {}, "hook": {}}});
-    let flags = "--detach=false --resolve-image never --prune";
-    let script = format!("swarm stack deploy {flags} -c - app 2>&1 <<'END'\n{file}\nEND\n");
-    cluster.script("h1", &script)
+    let flags = format!("--detach=false --resolve-image never {flags}");
+    format!("swarm stack deploy {flags} -c - app 2>&1 <<'END'\n{file}\nEND\n")
+}
+
+fn deploy(cluster: &Cluster, services: &Value) -> Result<String> {
+    cluster.script("h1", &deployment("--prune", services))
 }
 
 /// Appends `word` to the service's log, which must then be `expected`.
@@ -196,8 +204,7 @@ fn an_overlap_on_other_data_gives_a_written_volume_no_second_writer() -> Result<
         "trap 'sleep 1; echo -n z >>/log/all; exit' USR1; echo -n a >>/log/all; sleep 9999 & wait";
     let mut db = store("1", &[]);
     (db["command"], db["stop_signal"]) = (json!(["sh", "-c", program]), json!("USR1"));
-    db["volumes"] =
-        json!([{"type": "volume", "source": "rows", "target": "/data", "consistency": "overlap"}]);
+    db["volumes"] = json!([shared("rows", "/data")]);
     db["deploy"]["update_config"]["order"] = json!("start-first");
     deploy(&cluster, &json!({"db": db}))?;
     cluster.wait_script(
@@ -219,7 +226,6 @@ fn a_volume_that_allows_an_overlap_gets_the_last_write_of_the_old_task() -> Resu
     import_store(&cluster, "1")?;
     let program =
         "trap 'sleep 1; echo -n z >>/log/all; exit' USR1; echo -n a >>/log/all; sleep 9999 & wait";
-    let shared = |source: &str, target: &str| json!({"type": "volume", "source": source, "target": target, "consistency": "overlap"});
     let mut cache = store("1", &[]);
     (cache["command"], cache["stop_signal"]) = (json!(["sh", "-c", program]), json!("USR1"));
     cache["deploy"]["update_config"]["order"] = json!("start-first");
@@ -245,12 +251,13 @@ fn a_volume_that_allows_an_overlap_gets_the_last_write_of_the_old_task() -> Resu
 fn replicas_that_have_got_one_volume_return_to_their_own_files() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     import_store(&cluster, "1")?;
-    let mut db = store("1", &["rows:/data"]);
+    let mut db = store("1", &[]);
+    db["volumes"] = json!([shared("rows", "/data")]);
     db["deploy"]["replicas"] = json!(2);
     deploy(&cluster, &json!({"db": db}))?;
     append(&cluster, "app_db.1", "1", "1")?;
     append(&cluster, "app_db.2", "2", "2")?;
-    db["volumes"] = json!(["rows:/data", "wal:/log"]);
+    db["volumes"] = json!([shared("rows", "/data"), shared("wal", "/log")]);
     let said = deploy(&cluster, &json!({"db": db}))?;
     ensure!(said.contains("mount app_wal-{{.Task.Slot}}"), "{said}");
     let mount = "--mount-add 'src=app_wal-{{.Task.Slot}},dst=/log'";
@@ -314,17 +321,25 @@ fn the_advice_for_a_rename_without_prune_gives_the_new_service_the_kept_files() 
     let db = store("1", &["rows:/data"]);
     deploy(&cluster, &json!({"db": db}))?;
     append(&cluster, "app_db", "a", "a")?;
-    let file = json!({"services": {"store": db}, "volumes": {"rows": {}}});
-    let flags = "--detach=false --resolve-image never";
-    let script = format!("swarm stack deploy {flags} -c - app 2>&1 <<'END'\n{file}\nEND\n");
-    let said = cluster.script("h1", &script)?;
-    ensure!(said.contains("`swarm service rm app_store`"), "{said}");
+    let rename = deployment("", &json!({"store": db}));
+    cluster.script_fails("h1", &rename, "deploy with --prune")?;
+
+    // A service with other variables may be scaled up beside the former one.
+    let mut idle = db.clone();
+    (idle["environment"], idle["deploy"]["replicas"]) = (json!(["A=1"]), json!(0));
+    cluster.script("h1", &deployment("", &json!({"store": idle})))?;
+    cluster.cli("h1", "service scale app_store=1")?;
+    cluster.wait_output("h1", "status", "`swarm service rm app_store`")?;
     cluster.cli("h1", "service rm app_store")?;
     deploy(&cluster, &json!({"store": db}))?;
     append(&cluster, "app_store", "b", "ab")?;
 
-    // Without the advised step, the deployment says what is left behind.
-    cluster.script("h1", &script.replace(r#""store":{"#, r#""third":{"#))?;
+    // An overlap lets both run on one volume, and the later rename says what is left behind.
+    let mut beside = store("1", &[]);
+    beside["volumes"] = json!([shared("rows", "/data")]);
+    cluster.script("h1", &deployment("", &json!({"third": beside})))?;
+    cluster.sh("h1", "app_store.1", "echo row >/data/rows")?;
+    assert_eq!(cluster.sh("h1", "app_third.1", "cat /data/rows")?, "row\n");
     let said = deploy(&cluster, &json!({"third": db}))?;
     ensure!(
         said.contains("lacks what that has written to /log"),

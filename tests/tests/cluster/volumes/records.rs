@@ -16,7 +16,7 @@ fn database(cluster: &Cluster) -> Result<String> {
 }
 
 #[test]
-fn services_find_a_volume_by_its_record_and_report_empty_copies() -> Result<()> {
+fn services_find_a_volume_by_its_record_and_get_no_empty_copy() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
     let home = database(&cluster)?;
     let listing = "volume ls --all-nodes --format '{{.Name}} {{.Node}} {{.Scope}}'";
@@ -32,17 +32,14 @@ fn services_find_a_volume_by_its_record_and_report_empty_copies() -> Result<()> 
     )?;
     cluster.wait_output("h1", "service logs --raw dump", "kept")?;
 
-    // A service that cannot run there gets an empty copy, and the user is told three times.
-    let create = format!(
-        "service create -d --name other --constraint node.hostname==h1 --mount source=data,target=/d {IDLE}"
-    );
-    let (code, warning) = cluster.try_cli("h1", &create)?;
-    ensure!(
-        code == Some(0) && warning.contains("empty") && warning.contains(&home),
-        "{warning}"
-    );
-    cluster.wait_output("h1", "service ps --no-trunc other", "empty")?;
-    cluster.wait_output("h1", "events --since 1h --until 0s", "empty")?;
+    // A service or a job that cannot run there is refused.
+    for flags in ["--mount source=data,target=/d", job] {
+        let create =
+            format!("service create -d --name other --constraint node.hostname==h1 {flags} {IDLE}");
+        let refusal = format!("volume data is on {home}, which its constraints exclude");
+        cluster.cli_fails("h1", &create, &refusal)?;
+    }
+    assert_eq!(cluster.cli("h1", listing)?, format!("data {home} local\n"));
 
     // Options that differ from the existing volume's are refused.
     let tmpfs = "volume-opt=type=tmpfs,volume-opt=device=tmpfs";

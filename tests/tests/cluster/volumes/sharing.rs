@@ -8,6 +8,11 @@ use crate::support::Commands as _;
 
 /// Deploys the stack "s", whose services are given by name and further settings. Returns the output.
 fn deploy(cluster: &Cluster, flags: &str, services: &[(&str, &str)]) -> Result<String> {
+    cluster.script("h1", &deployment(flags, services)?)
+}
+
+/// Writes the stack's file, and returns the command that deploys it.
+fn deployment(flags: &str, services: &[(&str, &str)]) -> Result<String> {
     let common = format!("image: '{}', init: true, command: sleep 1000000", busybox());
     let lines = services
         .iter()
@@ -17,10 +22,9 @@ fn deploy(cluster: &Cluster, flags: &str, services: &[(&str, &str)]) -> Result<S
         String::from_iter(lines)
     );
     std::fs::write(swarm_lab::host_dir("h1").join("run/s.yaml"), file)?;
-    cluster.script(
-        "h1",
-        &format!("swarm stack deploy {flags} -c /run/swarm/s.yaml s 2>&1"),
-    )
+    Ok(format!(
+        "swarm stack deploy {flags} -c /run/swarm/s.yaml s 2>&1"
+    ))
 }
 
 /// Runs a script in the task of a service of the stack.
@@ -102,19 +106,38 @@ fn the_advice_for_a_service_that_joins_two_nodes_works() -> Result<()> {
     check(&cluster)
 }
 
-/// Returns a cluster in which constraints, since removed, have given `nginx` an empty copy of `certs`.
+/// Returns a cluster in which `nginx` has an empty copy of `certs`, from constraints that it had when it
+/// was imported.
 fn split() -> Result<Cluster> {
     let cluster = Cluster::up(3, 1)?;
-    let on = |host, (_, rest)| {
-        format!("{rest}, deploy: {{placement: {{constraints: [node.hostname=={host}]}}}}")
+    let on = |host: &str, labels: &str, (_, rest): (&str, &str)| {
+        format!(
+            "{rest}, deploy: {{labels: [{labels}], placement: {{constraints: [node.hostname=={host}]}}}}"
+        )
     };
-    let [web, certbot, nginx] = [on("h2", WEB), on("h3", CERTBOT), on("h2", NGINX)];
-    let pinned = [("web", &*web), ("certbot", &certbot), ("nginx", &nginx)];
+    let [web, certbot, nginx] = [
+        on("h2", "", WEB),
+        on("h3", "", CERTBOT),
+        on("h2", "", NGINX),
+    ];
+    let mut pinned = [("web", &*web), ("certbot", &certbot), ("nginx", &nginx)];
     for flags in ["--dry-run", ""] {
-        let output = deploy(&cluster, flags, &pinned)?;
-        ensure!(output.contains("cannot all use one copy"), "{output}");
+        let refusal = "no node meets the constraints of both";
+        cluster.script_fails("h1", &deployment(flags, &pinned)?, refusal)?;
     }
+    deploy(&cluster, "", &pinned[..2])?;
+    cluster.wait_running("h1", "s_certbot", 1)?;
+
+    let id = cluster.script("h1", "swarm node inspect -f '{{.ID}}' h2")?;
+    let imported = on("h2", &format!("'swarm.slot-nodes=1={id}'"), NGINX);
+    pinned[2].1 = &imported;
+    let output = deploy(&cluster, "", &pinned)?;
+    ensure!(output.contains("cannot all use one copy"), "{output}");
     cluster.wait_running("h1", "s_nginx", 1)?;
+    cluster.cli(
+        "h1",
+        "service update -d --label-rm swarm.slot-nodes s_nginx",
+    )?;
     deploy(&cluster, "--detach=false", &[WEB, CERTBOT, NGINX])?;
     write(&cluster)?;
     Ok(cluster)

@@ -49,7 +49,12 @@ fn giving_up_a_volume_is_the_last_remedy_and_says_so() {
     world.lose("h4");
     assert_remedies(
         &world,
-        &[restore, revive, "node rm h4", "`--force` gives up"],
+        &[
+            restore,
+            revive,
+            "node rm h4",
+            "keep waiting",
+        ],
     );
     assert!(!format!("{:?}", report_of(&world)).contains("forget"));
 

@@ -7,6 +7,7 @@ use swarm_proto::metadata::with_object;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{Network, ObjectKind, Service, ServiceSpec, StackAction};
+use swarm_store::State;
 use tonic::Status;
 
 use super::files::before_file;
@@ -68,7 +69,6 @@ impl Planner<'_> {
             {
                 let detail = "not in the file: --prune removes it".to_owned();
                 self.step(StackAction::Keep, ObjectKind::Service, old.name(), detail);
-                self.warn_of_rename(&old, wanted);
             }
         }
         Ok(())
@@ -89,16 +89,37 @@ impl Planner<'_> {
         }
     }
 
-    /// Warns if a service of the file writes to the data of one that is `kept` only for lack of
-    /// `--prune`.
-    fn warn_of_rename(&mut self, kept: &Service, wanted: &DesiredStack) {
-        for (new, source) in self.successors(kept, wanted) {
-            self.planned.warnings.push(format!(
-                    "service {}: {} is not in the file but keeps running, and both write to {source}, which can corrupt a database: to rename a service, remove the new one if it runs, and deploy with --prune",
-                    new.name(),
-                    kept.name()
-                ));
+    /// Refuses a service of the file that begins to write to the data of one that is kept only for lack
+    /// of `--prune`. Runs after the services are planned; `before` precedes the deployment.
+    pub(super) fn check_renames(
+        &self,
+        before: &State,
+        wanted: &DesiredStack,
+    ) -> Result<(), Status> {
+        if wanted.rollback.is_some() {
+            return Ok(());
         }
+        let has_left = |it: &&Arc<Service>| {
+            let annotations = it.spec.as_ref().and_then(|it| it.annotations.as_ref());
+            belongs(annotations, self.stack)
+                && wanted.services.iter().all(|new| new.name() != it.name())
+        };
+        for kept in self.state.services().filter(has_left) {
+            for (spec, _) in self.successors(kept, wanted) {
+                let shared = |state| {
+                    let new = State::service_by_name(state, spec.name())?;
+                    rivals::common_source(state, new, kept)
+                };
+                if let (None, Some(source)) = (shared(before), shared(&self.state)) {
+                    return Err(Status::failed_precondition(format!(
+                        "service {}: {old} is not in the file but keeps running, and both would write to {source}, which can corrupt a database: to rename or replace {old}, deploy with --prune; if both may write there at once, put {old} back into the file, or add the mount option `consistency=overlap`",
+                        spec.name(),
+                        old = kept.name()
+                    )));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns the services of the file that write to the data of `old`, and have not always done so.

@@ -2,6 +2,7 @@
 //! tied to a node by their own or their stack's data, then those that prefer the holder of a volume,
 //! and the rest by spreading.
 
+mod followers;
 mod imported;
 mod parties;
 mod successors;
@@ -114,7 +115,7 @@ impl Scheduler {
         let free = group.place_tied(tasks, &affinities, stacks);
         let tied = group.unplaced.len();
         for (shared, tasks) in free {
-            group.place_free(&shared, tasks);
+            group.place_in_rounds(&shared, tasks);
         }
         let unplaced = group.unplaced;
         let Some(waiting) = self.waiting.get_mut(key) else {

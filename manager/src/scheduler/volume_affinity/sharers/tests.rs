@@ -3,7 +3,7 @@
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::v1::{
     Dependency, Mount, MountType, NodeAvailability, NodeState, ReplicatedJob, Resources, Service,
-    ServiceMode, VolumeBinding, VolumeScope, service_mode,
+    ServiceMode, VolumeScope, service_mode,
 };
 
 use super::warnings::of_deployment;
@@ -11,7 +11,8 @@ use crate::test_cluster::volumes::mount;
 use crate::test_cluster::{TestCluster, container, placement, task_spec};
 
 /// Adds a sole replica to the stack "s". Each word of `line` after its name is a volume, a path with an
-/// optional ":ro", a constraint, "^DEPENDENCY", "xREPLICAS", "job" or "+RESERVED_BYTES".
+/// optional ":ro", a constraint, "^DEPENDENCY", "xREPLICAS", "apart" for one replica per node, "job" or
+/// "+RESERVED_BYTES".
 fn add(world: &mut TestCluster, line: &str) {
     let (name, words) = line.split_once(' ').unwrap();
     world.service(name, 1, |service| {
@@ -51,6 +52,7 @@ fn apply(service: &mut Service, word: &str) {
             spec.mode = Some(ServiceMode { mode });
             spec.schedule = Some(Default::default());
         }
+        _ if word == "apart" => placement(service).max_replicas = 1,
         _ if word.contains('=') => placement(service).constraints.push(format!("node.{word}")),
         _ => mount(service, word.trim_end_matches(":ro")).read_only = word.ends_with(":ro"),
     }
@@ -91,7 +93,7 @@ fn nodes(world: &TestCluster, names: &str) -> String {
 
 #[test]
 fn services_that_new_data_connects_start_on_one_node() {
-    let cases: [(&[&str], &str); 9] = [
+    let cases: [(&[&str], &str); 10] = [
         (
             &["a media", "b certs", "c ^a media:ro certs:ro"],
             "n0 n0 n0",
@@ -110,8 +112,12 @@ fn services_that_new_data_connects_start_on_one_node() {
             "n1 n1 n1",
         ),
         (
-            &["a x2 media", "b certs", "c ^a media certs id==n2"],
+            &["a x2 apart media", "b certs", "c ^a media certs id==n2"],
             "n2,n0 n2 n2",
+        ),
+        (
+            &["a x2 media:ro", "b certs", "c ^a media certs id==n2"],
+            "n2,n2 n2 n2",
         ),
         (
             &["a x2 d{{.Task.Slot}}", "b ^a d2 id==n2", "c ^a d1 id==n1"],
@@ -199,17 +205,17 @@ fn a_sole_replica_waits_for_a_volume_without_a_record_but_not_for_a_forgotten_on
     add(&mut world, "b data");
     world.settle_volumes();
     assert!(world.why_pending("b").contains("with data of service a"));
-    world.change_volume("data@n0", |it| it.bindings.clear());
+    world.forget_volume("data", "n0");
     world.settle();
     assert_eq!(nodes(&world, "b"), "n1");
 }
 
 #[test]
-fn constraints_that_forbid_one_copy_are_named_once_and_followed() {
+fn constraints_that_forbid_one_copy_are_named_once_and_followed_only_for_a_directory() {
     let mut world = TestCluster::with_volumes(3);
-    let warning = deploy(&mut world, &["a data id==n1", "b ^a data id==n2"]);
+    let warning = deploy(&mut world, &["a /srv/a id==n1", "b ^a /srv/a id==n2"]);
     assert!(
-        warning.starts_with("services a, b share data, but no node"),
+        warning.starts_with("services a, b share /srv/a, but no node"),
         "{warning}"
     );
     assert_eq!(nodes(&world, "a b"), "n1 n2");
@@ -221,15 +227,14 @@ fn constraints_that_forbid_one_copy_are_named_once_and_followed() {
         warning.contains("not all of them may run on n0"),
         "{warning}"
     );
-    assert_eq!(nodes(&world, "b"), "n2");
+    assert!(world.why_pending("b").starts_with("its volumes are on n0"));
 }
 
 #[test]
 fn a_slot_that_joins_volumes_on_different_nodes_waits_for_their_move() {
     let advice = "(certs on n1, media on n0): run `swarm volume move media n1 --from n0`";
     let mut world = deployed(&["a media", "b certs"]);
-    let warning = deploy(&mut world, &["c media certs"]);
-    assert!(warning.ends_with(advice), "{warning}");
+    deploy(&mut world, &["c certs media"]);
     assert!(world.why_pending("c").ends_with(advice));
 
     // The old task serves meanwhile.
@@ -241,19 +246,18 @@ fn a_slot_that_joins_volumes_on_different_nodes_waits_for_their_move() {
 }
 
 #[test]
+fn a_deployment_names_the_slot_that_joins_volumes_on_different_nodes() {
+    let mut world = deployed(&["a media", "b certs"]);
+    let warning = deploy(&mut world, &["c certs media"]);
+    let advice = "run `swarm volume move media n1 --from n0`";
+    assert!(warning.ends_with(advice), "{warning}");
+}
+
+#[test]
 fn directories_on_different_nodes_are_left_behind_only_by_a_constraint() {
     let mut world = deployed(&["a /srv/a", "b /srv/b"]);
-    for (service, path, node) in [("a", "/srv/a", "n0"), ("b", "/srv/b", "n1")] {
-        world.add_volume(path, node, VolumeScope::Local);
-        world.change_volume(&format!("{path}@{node}"), |it| {
-            it.bindings.push(VolumeBinding {
-                service_name: service.into(),
-                service_id: service.into(),
-                slot: 1,
-                ..VolumeBinding::default()
-            });
-        });
-    }
+    world.add_copy("/srv/a", "n0", "a", 1);
+    world.add_copy("/srv/b", "n1", "b", 1);
     let warning = deploy(&mut world, &["c /srv:ro"]);
     let advice = "without the data of /srv/b instead, add the constraint `node.hostname==n0`";
     assert!(
@@ -280,11 +284,12 @@ fn a_hook_and_a_scheduled_job_count_before_their_services_have_tasks() {
 
 #[test]
 fn any_replicas_copy_will_do_and_a_slot_keeps_the_copy_that_it_has() {
-    let mut world = deployed(&["a x3 media", "b certs id==n2"]);
+    let mut world = deployed(&["a x3 apart media", "b certs id==n2"]);
     assert_eq!(deploy(&mut world, &["c media certs"]), "");
     assert_eq!(nodes(&world, "c"), "n2");
 
     let mut world = deployed(&["a data"]);
+    world.add_copy("data", "n2", "b", 1);
     deploy(&mut world, &["b data id==n2"]);
     world.change_service("b", |it| placement(it).constraints.clear());
     world.set_image("b", "v2");
@@ -322,27 +327,14 @@ fn leave(world: &mut TestCluster, service: &str, volumes: &[&str]) {
 }
 
 #[test]
-fn a_renamed_slot_keeps_its_data_whoever_else_uses_that_name() {
-    for (sidecar, further) in [
-        ("data", "data@n2"),
-        ("data:ro", "data@n2"),
-        ("data", "data@n0"),
-    ] {
-        let mut world = deployed(&["db data"]);
-        deploy(&mut world, &[&format!("sidecar {sidecar} id==n2")]);
-        world.change_volume(further, |it| it.created_beside = vec!["other".into()]);
-        leave(&mut world, "db", &["data@n0"]);
-        deploy(&mut world, &["cache data"]);
-        assert_eq!(nodes(&world, "cache"), "n0", "{sidecar} {further}");
-    }
-
+fn renamed_replicas_keep_their_copies_beside_a_sidecar() {
     let mut world = TestCluster::with_volumes(3);
     world.add_volume("data", "n2", VolumeScope::Local);
-    deploy(&mut world, &["db x3 data"]);
+    deploy(&mut world, &["db x3 apart data"]);
     deploy(&mut world, &["sidecar data:ro id==n0"]);
     assert_eq!(nodes(&world, "db"), "n2,n0,n1");
     leave(&mut world, "db", &[]);
-    deploy(&mut world, &["cache x3 data"]);
+    deploy(&mut world, &["cache x3 apart data"]);
     assert_eq!(nodes(&world, "cache"), "n2,n0,n1");
 }
 
@@ -351,7 +343,7 @@ fn renamed_replicas_keep_their_copies_beside_a_sidecar_that_is_renamed_too() {
     for is_pruned in [true, false] {
         let mut world = TestCluster::with_volumes(3);
         world.add_volume("data", "n2", VolumeScope::Local);
-        deploy(&mut world, &["db x3 data"]);
+        deploy(&mut world, &["db x3 apart data"]);
         deploy(&mut world, &["sidecar data:ro id==n0"]);
         assert_eq!(nodes(&world, "db"), "n2,n0,n1");
         // The sidecar's only slot has read the oldest copy, which is that of slot 2.
@@ -363,19 +355,21 @@ fn renamed_replicas_keep_their_copies_beside_a_sidecar_that_is_renamed_too() {
         if is_pruned {
             leave(&mut world, "db", &[]);
         }
-        deploy(&mut world, &["cache x3 data"]);
+        deploy(&mut world, &["cache x3 apart data"]);
         assert_eq!(nodes(&world, "cache"), "n2,n0,n1", "{is_pruned}");
     }
 }
 
 #[test]
-fn a_new_service_joins_a_running_one_instead_of_a_stale_copy() {
-    for (mount, seconds) in [("data:ro", 0), ("data", 7200)] {
+fn a_new_service_does_not_choose_between_a_left_copy_and_a_running_one() {
+    for (mount, seconds) in [("data", 0), ("data:ro", 0), ("data", 7200)] {
         let mut world = deployed(&["old data"]);
+        world.add_copy("data", "n2", "db", 1);
         deploy(&mut world, &["db data id==n2"]);
         leave(&mut world, "old", &["data@n0"]);
         world.pass_time(seconds);
         deploy(&mut world, &[&format!("new {mount}")]);
-        assert_eq!(nodes(&world, "new"), "n2", "{mount}");
+        let why = world.why_pending("new");
+        assert!(why.contains("separate copies on n0, n2"), "{why}");
     }
 }

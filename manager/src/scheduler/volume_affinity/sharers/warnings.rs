@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use swarm_proto::v1::Task;
+use swarm_proto::v1::{Cause, Task};
 use swarm_store::State;
 
 use super::{Member, Sharers, Sharing, Stacks, as_stored, is_sole};
-use crate::scheduler::volume_affinity::Affinities;
+use crate::scheduler::volume_affinity::{Affinities, Affinity};
 use crate::volumes::uses::may_run_on;
 
 /// Maximum number of warnings of each kind, and of names in one list.
@@ -31,8 +31,10 @@ pub(crate) fn of_deployment(before: &State, after: &State, stack: &str) -> Vec<S
     let tasks = Vec::from_iter(with_data.map(|it| it.task.clone()));
     let waits = tasks.iter().filter_map(|task| {
         let own = Affinities::of(after, task).get(task);
-        let Sharing::Split(why) = stacks.sharing(task, &own, &as_stored)? else {
-            return None;
+        let why = match (stacks.sharing(task, &own, &as_stored), own) {
+            (Some(Sharing::Split(why)), _) => why,
+            (_, Affinity::Waits(why)) if why.diagnosis.cause() == Cause::VolumesSplit => why,
+            _ => return None,
         };
         let name = task.service_name();
         Some(format!("service {name} waits, because {}", why.message))

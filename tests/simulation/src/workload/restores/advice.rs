@@ -67,9 +67,11 @@ impl Client {
 
     /// Returns `None` if the user goes on to the next command.
     async fn run_command(&mut self, command: &[&str], state: &State) -> Option<()> {
+        // A slot also waits for the only volume of a name, to which it need not be bound.
         let on = |name: &str, host: &str| {
-            let mut named = state.volumes_after("").filter(|it| it.name() == name);
-            named.find(|it| it.hostname == host && !it.bindings.is_empty())
+            let all = state.volumes_after("");
+            let named = all.filter(|it| it.name() == name && it.hostname == host);
+            named.min_by_key(|it| it.bindings.is_empty())
         };
         let request = match *command {
             ["node", "restore", host] => return self.restore_or_choose(host, state).await,
@@ -78,7 +80,8 @@ impl Client {
             ["volume", "adopt", name, host] => {
                 let request = for_copy(name, host);
                 if self.plan(&request).await?.is_empty() {
-                    self.settle_dispute(on(name, host)?, state).await;
+                    let bound = on(name, host).filter(|it| !it.bindings.is_empty())?;
+                    self.settle_dispute(bound, state).await;
                     return Some(());
                 }
                 request
@@ -98,6 +101,10 @@ impl Client {
             ["volume", "move", name, target, "--from", host] => {
                 self.move_to(on(name, host)?, target.to_owned()).await;
                 return None;
+            }
+            ["volume", "rm", name, "--node", "NODE"] => {
+                self.keep_one_copy(name, state).await;
+                return Some(());
             }
             ["volume", "rm", name, "--node", host] => {
                 remove_volume(host_named(host)?, name.to_owned());

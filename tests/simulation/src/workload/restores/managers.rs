@@ -9,8 +9,8 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tonic::Status;
 
-use super::super::Client;
 use super::super::volumes::NAMES;
+use super::super::{Client, Outcome};
 use super::commands::with_catalogue;
 use super::nodes::{is_ready, node_id, rejoin};
 use super::{Operation, SETTLE_LIMIT, User, begin, on_engine, on_host, wait_for};
@@ -106,7 +106,12 @@ impl Loss {
         }
         client.deploy_missing().await;
         if let Some(name) = self.stack {
-            while !client.deploy_stack_with(name).await {
+            loop {
+                match client.deploy_stack_with(name, true).await {
+                    Outcome::Done(()) => break,
+                    Outcome::Refused(refusal) => client.follow_refusal(&refusal).await,
+                    Outcome::Unknown => {}
+                }
                 world::sleep(SECOND).await;
             }
         }

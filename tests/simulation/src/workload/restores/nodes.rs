@@ -20,7 +20,7 @@ use crate::process::{start, stop};
 use crate::scenario::{machine_of, manager_addrs};
 use crate::units::{HostId, SECOND};
 use crate::volumes::content;
-use crate::volumes::ledger::{self, host_named};
+use crate::volumes::ledger::host_named;
 use crate::{check, nodes, scenario, world};
 
 /// The longest time for which an operation takes a node down, in nanoseconds.
@@ -181,10 +181,7 @@ impl Client {
             };
             let nodes = Vec::from_iter(state.nodes().map(|it| Node::clone(it)));
             self.remove_former_nodes(&state).await;
-            if let Some(id) = scenario::node_to_remove() {
-                state
-                    .volumes_on_node(&id)
-                    .for_each(|it| ledger::forgetting(&it.id));
+            if scenario::node_to_remove().is_some() {
                 self.remove_worker(&nodes).await;
                 scenario::with(|scenario| scenario.node_to_remove = None);
             }
