@@ -13,7 +13,7 @@ use crate::volumes::uses;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(
-        "the node that has the service's data in {path} is unknown, because it had no replicas during the upgrade: until one of its tasks has run, it needs a constraint that only that node meets, such as `node.hostname==NODE`, or, if all nodes have the same data there, the mount option `consistency=shared`"
+        "the node that has the data in {path} is unknown, because its service had no replicas during the upgrade: first deploy or update the service with a replica and a constraint that only that node meets, such as `node.hostname==NODE`, and let it run; if all nodes have the same data there, add the mount option `consistency=shared` instead"
     )]
     Unplaced { path: String },
     #[error(transparent)]
@@ -66,8 +66,11 @@ fn has_unbound_data(state: &State, service: &Service) -> bool {
 }
 
 fn unplaced_mount<'a>(state: &State, service: &'a Service) -> Option<&'a Mount> {
-    let mut mounts = service.task_spec()?.mounts().iter();
-    mounts.find(|it| it.is_data_directory(None) && state.is_unplaced(service.name(), it))
+    let facts = || service.mount_facts(state.tasks_of_service(&service.id).map(|it| &**it));
+    let mut binds = service.task_spec()?.mounts().iter();
+    binds.find(|it| {
+        it.may_be_local_directory() && state.is_unplaced(it) && it.is_data_directory(facts())
+    })
 }
 
 fn check_placed(state: &State, service: &Service) -> Result<(), Refusal> {

@@ -209,7 +209,7 @@ fn an_unplaced_directory_outlives_its_service_and_its_mount() {
         new
     };
     let is_refused = |state: &State, mut new| first_start::settle(state, &mut new).is_err();
-    assert!(!is_refused(&state, binding("unrelated", "/srv/db")));
+    assert!(is_refused(&state, binding("renamed", "/srv/db")));
 
     let elsewhere = task("t2", &binding("db", "/srv/other"), 1, "n1");
     let state = commit(&state, LEVEL, [create(elsewhere)]);

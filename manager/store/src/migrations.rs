@@ -39,35 +39,33 @@ pub(crate) fn raise(state: &mut State, level: u32) {
 }
 
 impl State {
-    /// Whether the service's mount has a path of `Cluster::unplaced_directories`, or will have one when
-    /// the level is raised.
+    /// Whether the mount has a path of `Cluster::unplaced_directories`, or will have one when the level
+    /// is raised.
     #[must_use]
-    pub fn is_unplaced(&self, service_name: &str, mount: &Mount) -> bool {
-        let is_meant = |it: &UnplacedDirectory| self.inherits(it, service_name, mount);
+    pub fn is_unplaced(&self, mount: &Mount) -> bool {
+        let is_meant = |it: &UnplacedDirectory| has_path(mount, it);
         if self.level < level_16::LEVEL {
-            let service = self.service_by_name(service_name);
-            return service
-                .is_some_and(|it| level_16::unplaced_directories(it).iter().any(is_meant));
+            let mut services = self.services();
+            return services.any(|it| level_16::unplaced_directories(it).iter().any(is_meant));
         }
         let cluster = self.cluster();
         cluster.is_some_and(|it| it.unplaced_directories.iter().any(is_meant))
     }
+}
 
-    /// Whether the service's mount means the `unplaced` directory. Once the service that had it is
-    /// removed, it is there for any other, as after a rename.
-    fn inherits(&self, unplaced: &UnplacedDirectory, service_name: &str, mount: &Mount) -> bool {
-        let owner = &unplaced.service_name;
-        Path::new(&mount.source) == Path::new(&unplaced.path)
-            && (owner == service_name || self.service_by_name(owner).is_none())
-    }
+fn has_path(mount: &Mount, unplaced: &UnplacedDirectory) -> bool {
+    Path::new(&mount.source) == Path::new(&unplaced.path)
 }
 
 /// Drops the directories of a replica that has begun to run from `Cluster::unplaced_directories`.
 pub(crate) fn note_run(draft: &mut Draft, task: &Task) {
     let state = &draft.state;
     let is_placed = |unplaced: &UnplacedDirectory| {
+        // Another service with that path is the successor only once the owner is removed.
+        let owner = &unplaced.service_name;
         let mut mounts = task.spec.iter().flat_map(|it| it.mounts());
-        mounts.any(|it| !it.read_only && state.inherits(unplaced, task.service_name(), it))
+        (owner == task.service_name() || state.service_by_name(owner).is_none())
+            && mounts.any(|it| !it.read_only && has_path(it, unplaced))
     };
     if let Some(cluster) = state.cluster()
         && task.slot != 0
