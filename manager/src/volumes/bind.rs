@@ -9,7 +9,7 @@ use swarm_proto::task_model::is_live;
 use swarm_proto::template::Input;
 use swarm_proto::v1::{
     BindVolumeRequest, ClusterVolume, Mount, Node, Reason, Rights, StoreAction, Task,
-    VolumeDetails, VolumeScope, VolumeTakeover,
+    VolumeBinding, VolumeDetails, VolumeScope, VolumeTakeover,
 };
 use swarm_proto::volume_record::{EMPTY_COPY, OPTIONS_DIFFER};
 use swarm_store::State;
@@ -244,7 +244,8 @@ impl<'a> Mounting<'a> {
             if self.is_kept {
                 kept::take(state, &mut volume);
             }
-            bindings::add(state, &mut volume, slot);
+            let is_shared = !self.mount.excludes_one_offs();
+            bindings::add(state, &mut volume, VolumeBinding { is_shared, ..slot });
             if self.is_kept {
                 kept::record_program(self.task, &mut volume);
             }

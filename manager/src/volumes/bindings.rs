@@ -75,6 +75,7 @@ pub(super) fn add(state: &State, volume: &mut ClusterVolume, new: VolumeBinding)
     let bindings = &mut volume.bindings;
     if let Some(old) = bindings.iter_mut().find(|old| is_same_slot(old, &new)) {
         old.service_id = new.service_id;
+        old.is_shared = new.is_shared;
         return;
     }
     if bindings.len() >= BINDINGS_MAX {

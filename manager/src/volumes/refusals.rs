@@ -5,12 +5,16 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::data::Backing;
-use swarm_proto::v1::{Mount, MountType, Node, Service, Task};
+use swarm_proto::template::Input;
+use swarm_proto::v1::{
+    ClusterVolume, Mount, MountConsistency, MountType, Node, Service, Task, VolumeBinding,
+};
 use swarm_store::State;
 
 use super::backing::backing;
 use super::{rivals, uses};
 use crate::orchestrator::view::is_lost;
+use crate::scheduler::volume_affinity::mounts::is_local_for;
 use crate::scheduler::volume_affinity::one_copy::{self, Conflict};
 use crate::scheduler::volume_affinity::{Affinities, next_task};
 
@@ -28,7 +32,19 @@ pub(crate) enum Refusal {
     )]
     Apart { name: String, other: String },
     #[error(
-        "service {other} runs the same program on {data}, and two writers can corrupt a database: to rename {other}, deploy with --prune, or first run `swarm service rm {other}`; if both may write there at once, add the mount option `consistency={option}`"
+        "it would read empty copies of volume {name} on the nodes other than {host}: to read that data, run replicas without `max_replicas_per_node`, or constrain the service to {host}"
+    )]
+    EmptyReaders { name: String, host: String },
+    #[error(
+        "its replicas have separate copies of {name} on {hosts}, which `consistency=overlap` does not merge: to share one, first scale the service to 0, and give the others up with `swarm volume forget {name} --node NODE`; to keep a copy each, set `max_replicas_per_node: 1`"
+    )]
+    NotMerged { name: String, hosts: String },
+    #[error(
+        "its replicas share one copy of {name} on {host}, so they cannot run on different nodes: remove `max_replicas_per_node`, or give each a new copy with `{{{{.Task.Slot}}}}` in that name"
+    )]
+    NotSplit { name: String, host: String },
+    #[error(
+        "service {other} runs the same program on {data}, and two writers can corrupt a database: to replace {other}, remove it first, which --prune does in a stack; if both may write there at once, add the mount option `consistency={option}`"
     )]
     Double {
         other: String,
@@ -54,9 +70,14 @@ pub(crate) fn check(
             continue;
         };
         check_writers(after, old, new, mount, &name)?;
+        check_arrangement(after, old, new, mount, &name)?;
         let was_mounted = old.is_some_and(|old| mounts(old).any(|it| it.source == mount.source));
         let mut copies = after.volumes_named(&name);
-        let is_bound = copies.any(|it| it.bindings.iter().any(|it| it.service_name == new.name()));
+        // A global service has other slots than a replicated one of its name.
+        let is_own = |it: &VolumeBinding| {
+            it.service_name == new.name() && (it.slot == 0) == (first.slot == 0)
+        };
+        let is_bound = copies.any(|it| it.bindings.iter().any(is_own));
         if mount.r#type() == MountType::Volume && !was_mounted && !is_bound {
             check_newcomer(after, new, &first, mount, &name)?;
         }
@@ -110,12 +131,74 @@ fn check_writers(
     // Slots that have only read a copy, or shared it by choice, do not count as its writers.
     let has_written = earlier.is_none_or(|(_, mount)| mount.excludes_one_offs());
     let bindings = state.volumes_named(name).flat_map(|it| &it.bindings);
-    let own = bindings.filter(|it| it.service_name == new.name());
+    let own = bindings.filter(|it| it.service_name == new.name() && !it.is_shared);
     let slots = BTreeSet::from_iter(own.map(|it| it.slot));
     if is_unchanged || (has_written && slots.len() as u64 >= most_replicas(new)) {
         return Ok(());
     }
     Err(Conflict::SecondWriter(name.to_owned()))
+}
+
+/// Refuses replicas that begin to ask for one copy although they have several, or the reverse.
+fn check_arrangement(
+    state: &State,
+    old: Option<&Service>,
+    new: &Service,
+    mount: &Mount,
+    name: &str,
+) -> Result<(), Refusal> {
+    let slots = |volume: &ClusterVolume| {
+        let own = volume
+            .bindings
+            .iter()
+            .filter(|it| it.service_name == new.name());
+        own.filter(|it| it.slot != 0).count()
+    };
+    let first = next_task(new, 1);
+    let mut copies = Vec::from_iter(state.volumes_named(name).map(|it| &**it));
+    copies.retain(|it| slots(it) > 0 && is_local_for(&first, it));
+    let wanted = arrangement(new, mount);
+    let earlier = old.and_then(|old| {
+        let mount = mounts(old).find(|it| it.has_source(&mount.source))?;
+        Some(arrangement(old, mount))
+    });
+    if earlier == Some(wanted) {
+        return Ok(());
+    }
+    let name = name.to_owned();
+    match (wanted, copies.iter().find(|it| slots(it) > 1)) {
+        (Arrangement::CopyEach, Some(shared)) => Err(Refusal::NotSplit {
+            name,
+            host: shared.hostname.clone(),
+        }),
+        // The file of a removed service may be unchanged.
+        (Arrangement::OneCopy, _) if copies.len() > 1 && earlier.is_some() => {
+            let hosts = BTreeSet::from_iter(copies.iter().map(|it| it.hostname.as_str()));
+            let hosts = format!("{:.200}", Vec::from_iter(hosts).join(", "));
+            Err(Refusal::NotMerged { name, hosts })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// What a spec says about the data that its replicas write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Arrangement {
+    Unstated,
+    OneCopy,
+    CopyEach,
+}
+
+fn arrangement(service: &Service, mount: &Mount) -> Arrangement {
+    if !one_copy::has_replicas(service) || mount.depends_on(Input::Slot) {
+        Arrangement::Unstated
+    } else if one_copy::has_copy_each(service, mount) {
+        Arrangement::CopyEach
+    } else if mount.is_written() && mount.consistency() == MountConsistency::Overlap {
+        Arrangement::OneCopy
+    } else {
+        Arrangement::Unstated
+    }
 }
 
 fn most_replicas(service: &Service) -> u64 {
@@ -137,15 +220,8 @@ fn check_newcomer(
     }
     let may_run_on = uses::may_run_on(first);
     let nodes = Vec::from_iter(state.nodes().map(|it| &**it).filter(|it| may_run_on(it)));
-    let others = || state.services().filter(|it| it.id != new.id);
     if one_copy::has_copy_each(new, mount) {
-        return match others().find(|it| one_copy::is_owner(it, name)) {
-            Some(owner) if nodes.len() > 1 => Err(Refusal::Conflict(Conflict::EmptyCopies {
-                name: name.to_owned(),
-                owner: owner.name().to_owned(),
-            })),
-            _ => Ok(()),
-        };
+        return check_copy_each(state, new, mount, name, &nodes);
     }
     let found = Affinities::of(state, first).newly_used(first)?;
     // A service that may run nowhere has a reason of its own.
@@ -161,12 +237,50 @@ fn check_newcomer(
             _ => Ok(()),
         };
     }
-    match others().find(|other| is_kept_apart(state, other, name, &nodes)) {
+    let mut others = state.services().filter(|it| it.id != new.id);
+    match others.find(|other| is_kept_apart(state, other, name, &nodes)) {
         Some(other) => Err(Refusal::Apart {
             name: name.to_owned(),
             other: other.name().to_owned(),
         }),
         None => Ok(()),
+    }
+}
+
+/// Refuses a service with a copy on each of its `nodes` that would get empty ones in place of some data.
+fn check_copy_each(
+    state: &State,
+    new: &Service,
+    mount: &Mount,
+    name: &str,
+    nodes: &[&Node],
+) -> Result<(), Refusal> {
+    let others = || state.services().filter(|it| it.id != new.id);
+    if nodes.len() > 1
+        && let Some(owner) = others().find(|it| one_copy::is_owner(it, name))
+    {
+        return Err(Refusal::Conflict(Conflict::EmptyCopies {
+            name: name.to_owned(),
+            owner: owner.name().to_owned(),
+        }));
+    }
+    let copies = one_copy::candidates(state, &next_task(new, 1), name);
+    let has_copy = |node: &&Node| copies.iter().any(|it| it.node_id == node.id);
+    let writes_each = |other: &Service| {
+        let mut written = mounts(other).filter(|it| it.is_written() && it.source == name);
+        written.any(|it| one_copy::has_copy_each(other, it))
+    };
+    if copies.is_empty() || nodes.iter().all(has_copy) || others().any(|it| writes_each(it)) {
+        return Ok(());
+    }
+    let name = name.to_owned();
+    let host = copies[0].hostname.clone();
+    if !nodes.iter().any(has_copy) {
+        Err(Refusal::Excluded { name, host })
+    } else if mount.read_only {
+        Err(Refusal::EmptyReaders { name, host })
+    } else {
+        Ok(())
     }
 }
 

@@ -60,16 +60,14 @@ pub fn find<'a>(state: &'a State, service: &'a Service) -> Option<Rival<'a>> {
 }
 
 /// Returns each mount of `service` to which it would write under a second name, with that other service.
-/// Two roles of one image differ in their command or their variables.
+/// Two roles of one image differ in their command.
 pub(super) fn twins<'a>(
     state: &'a State,
     service: &'a Service,
 ) -> impl Iterator<Item = (&'a Mount, &'a Service)> {
-    let env = |it: &'a Service| it.container().map(|it| BTreeSet::from_iter(&it.env));
     sharing(state, service).filter_map(move |(own, other, theirs)| {
         let is_twin = Path::new(&own.target) == Path::new(&theirs.target)
             && program(service) == program(other)
-            && env(service) == env(other)
             && !were_deployed_together(state, service, other);
         is_twin.then_some((own, other))
     })

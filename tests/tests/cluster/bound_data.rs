@@ -201,10 +201,10 @@ fn a_service_that_is_scaled_up_beside_its_former_self_is_reported_as_two_writers
     let idle =
         deployment("renamed", "rows", "").replace(r#""deploy":{"#, r#""deploy":{"replicas":0,"#);
     cluster.script("h1", &idle)?;
-    // Only their variables tell two roles of one program apart.
+    // Only their commands tell two roles of one program apart.
     let scale = "service scale app_renamed=1";
     cluster.cli_fails("h1", scale, "app_db runs the same program on app_rows")?;
-    cluster.cli("h1", "service update --env-add A=1 app_db")?;
+    cluster.script("h1", &idle.replace(r#""sh","-c""#, r#""sh","-ac""#))?;
     cluster.cli("h1", scale)?;
     cluster.wait_output("h1", "status", "`swarm service rm app_renamed`")?;
     let former = cluster.script("h1", "swarm exec app_db hostname")?;

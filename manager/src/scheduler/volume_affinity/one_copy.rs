@@ -45,9 +45,23 @@ impl Conflict {
     /// Returns the edits that say what was meant.
     fn remedies(&self) -> String {
         match self {
-            Self::SecondWriter(source) => format!(
-                "to share one copy on one node, add the mount option `consistency=overlap` (in Compose, `consistency: overlap` in the long syntax); for a copy each, allow one replica per node (`max_replicas_per_node: 1`), or mount {source}-{{{{.Task.Slot}}}}, which is new to every replica; if they only read it, mount it read-only"
-            ),
+            Self::SecondWriter(source) => {
+                let each = format!("{source}-{{{{.Task.Slot}}}}");
+                let (each, equal) = if source.starts_with('/') {
+                    (
+                        format!("bind {each}"),
+                        "; if all nodes have the same files there, add `consistency=shared`",
+                    )
+                } else {
+                    (
+                        format!("name the volume {each} (in Compose, with the volume's `name`)"),
+                        "",
+                    )
+                };
+                format!(
+                    "to share one copy on one node, add the mount option `consistency=overlap` (in Compose, `consistency: overlap` in the long syntax); for a copy each, allow one replica per node (`max_replicas_per_node: 1`), or {each}, which is new to every replica; if they only read it, mount it read-only{equal}"
+                )
+            }
             Self::SeveralCopies { name, .. } => format!(
                 "choose one with a constraint such as `node.hostname==NODE`, or give the others up with `swarm volume forget {name} --node NODE`; for a replica on each copy, set `max_replicas_per_node: 1`"
             ),
@@ -66,7 +80,7 @@ impl From<Conflict> for Unplaced {
 }
 
 /// Whether the service may have several replicas at once.
-fn has_replicas(service: &Service) -> bool {
+pub(crate) fn has_replicas(service: &Service) -> bool {
     let replicated = service.spec.as_ref().and_then(|it| it.replicated());
     replicated.is_some_and(|it| it.replicas > Some(1) || it.autoscale.is_some_and(|it| it.max > 1))
 }

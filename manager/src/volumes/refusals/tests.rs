@@ -8,7 +8,8 @@ use swarm_store::testing::{create, observe, remove, update};
 use super::check;
 use crate::test_cluster::{container, global};
 use crate::volumes::testing::{
-    World, constrained, copy, job, one_per_node, pairs, service, with, with_mount, with_replicas,
+    World, constrained, copy, job, one_per_node, pairs, service, task, with, with_mount,
+    with_replicas,
 };
 
 const SECOND_WRITER: &str = "several replicas would write to";
@@ -239,7 +240,8 @@ fn the_same_program_under_a_second_name_is_refused_unless_that_is_meant() {
     assert_eq!(refusal(&world, twin.clone(), &["db", "pg"]), "");
     let mut worker = twin.clone();
     container(&mut worker).env = vec!["ROLE=worker".to_owned()];
-    assert_accepts(&world, worker);
+    assert_refuses(&world, worker, "service db runs the same");
+    assert_accepts(&world, cron());
     assert_accepts(&world, with_mount(twin.clone(), overlap));
     assert_accepts(&world, with_mount(twin.clone(), read_only));
     world.write([create(twin.clone())]);
@@ -252,4 +254,51 @@ fn a_twin_without_replicas_is_refused_when_it_is_scaled_up() {
     assert_accepts(&world, with_replicas(twin.clone(), 0));
     world.write([create(with_replicas(twin.clone(), 0))]);
     assert_refuses(&world, with_replicas(twin, 1), "service db runs the same");
+}
+
+/// Returns a cluster in which two replicas of `service` have mounted one copy on n1.
+fn with_sharing_replicas(service: Service) -> World {
+    let mut world = World::new();
+    let tasks = [task("t1", &service, 1, "n1"), task("t2", &service, 2, "n1")];
+    world.write([create(service)]);
+    world.write(tasks.map(create));
+    world.bind("t1", Some(copy("a", "data")), true).unwrap();
+    world.bind("t2", Some(copy("a", "data")), false).unwrap();
+    world
+}
+
+#[test]
+fn a_copy_that_replicas_have_shared_admits_no_second_writer_later() {
+    for change in [overlap, read_only] {
+        let mut world = with_sharing_replicas(with_mount(db(2), change));
+        assert_refuses(&world, one_per_node(db(2)), "its replicas share one copy");
+        world.write([remove(ObjectKind::Service, "db-id")]);
+        assert_accepts(&world, with_mount(db(2), change));
+        assert_refuses(&world, db(2), SECOND_WRITER);
+    }
+}
+
+#[test]
+fn an_overlap_is_refused_while_the_replicas_have_separate_copies() {
+    let mut world = World::new();
+    world.write([create(one_per_node(db(2)))]);
+    world.add_copy("a", "data", "n1", ("db", 1));
+    world.add_copy("b", "data", "n2", ("db", 2));
+    let separate = "its replicas have separate copies of data on n1, n2";
+    assert_refuses(&world, with_mount(db(2), overlap), separate);
+    assert_accepts(&world, one_per_node(db(3)));
+}
+
+#[test]
+fn a_copy_each_does_not_leave_the_data_of_a_removed_service_behind() {
+    let mut world = World::with_database();
+    world.write([remove(ObjectKind::Service, "db-id")]);
+    let apart = one_per_node(with_replicas(cron(), 2));
+    for each in [everywhere(db(1)), everywhere(cron()), apart] {
+        let elsewhere = constrained(each.clone(), "node.hostname!=n1");
+        assert_refuses(&world, elsewhere, "volume data is on n1, which its");
+        let reader = with_mount(each.clone(), read_only);
+        assert_refuses(&world, reader, "it would read empty copies");
+        assert_accepts(&world, each);
+    }
 }

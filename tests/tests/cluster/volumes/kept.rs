@@ -324,9 +324,10 @@ fn the_advice_for_a_rename_without_prune_gives_the_new_service_the_kept_files() 
     let rename = deployment("", &json!({"store": db}));
     cluster.script_fails("h1", &rename, "deploy with --prune")?;
 
-    // A service with other variables may be scaled up beside the former one.
+    // A service with another command may be scaled up beside the former one.
     let mut idle = db.clone();
-    (idle["environment"], idle["deploy"]["replicas"]) = (json!(["A=1"]), json!(0));
+    (idle["entrypoint"], idle["command"]) = (json!(["sleep"]), json!(["9998"]));
+    idle["deploy"]["replicas"] = json!(0);
     cluster.script("h1", &deployment("", &json!({"store": idle})))?;
     cluster.cli("h1", "service scale app_store=1")?;
     cluster.wait_output("h1", "status", "`swarm service rm app_store`")?;

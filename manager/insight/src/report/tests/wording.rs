@@ -47,15 +47,7 @@ fn giving_up_a_volume_is_the_last_remedy_and_says_so() {
     let (restore, revive) = ("volume restore", "volume revive data --node h2`");
     let mut world = with_superseded_copy();
     world.lose("h4");
-    assert_remedies(
-        &world,
-        &[
-            restore,
-            revive,
-            "node rm h4",
-            "keep waiting",
-        ],
-    );
+    assert_remedies(&world, &[restore, revive, "node rm h4", "keep waiting"]);
     assert!(!format!("{:?}", report_of(&world)).contains("forget"));
 
     let mut world = with_superseded_copy();
