@@ -6,14 +6,15 @@ use swarm_store::State;
 use tonic::Status;
 
 use crate::orchestrator::view::is_live;
-use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
+use crate::scheduler::volume_affinity::one_copy::has_copy_each;
+use crate::scheduler::volume_affinity::{Affinities, Affinity, next_task};
 use crate::volumes::uses;
 
 /// Why a service cannot start yet.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(
-        "the node that has the data in {path} is unknown, because its service had no replicas during the upgrade: first deploy or update the service with a replica and a constraint that only that node meets, such as `node.hostname==NODE`, and let it run; if all nodes have the same data there, add the mount option `consistency=shared` instead"
+        "the node that has the data in {path} is unknown, because its service had no replicas during the upgrade: first deploy or update the service with a constraint that only that node meets, such as `node.hostname==NODE`, and let it run; for replicas with data on several nodes, allow exactly those nodes, with `max_replicas_per_node: 1`; if all nodes have the same data there, add the mount option `consistency=shared` instead"
     )]
     Unplaced { path: String },
     #[error(transparent)]
@@ -79,9 +80,12 @@ fn check_placed(state: &State, service: &Service) -> Result<(), Refusal> {
     };
     let first = next_task(service, 1);
     let may_run_on = uses::may_run_on(&first);
-    if state.nodes().filter(|node| may_run_on(node)).count() == 1
-        || matches!(affinity(state, &first), Affinity::Node(_))
-    {
+    let nodes = state.nodes().filter(|node| may_run_on(node)).count() as u64;
+    let replicas = uses::slot_count(service).unwrap_or_default();
+    let fills_nodes = has_copy_each(service, mount) && (1..=replicas).contains(&nodes);
+    let affinities = Affinities::of(state, &first);
+    let is_bound = |slot| matches!(affinities.get(&next_task(service, slot)), Affinity::Node(_));
+    if nodes == 1 || fills_nodes || (1..=replicas).all(is_bound) {
         return Ok(());
     }
     Err(Refusal::Unplaced {

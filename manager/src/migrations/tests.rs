@@ -10,7 +10,7 @@ use crate::orchestrator::rollback::{self, Obstacle};
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
 use crate::test_cluster::replicated;
 use crate::volumes::overlap::{Protection, protection};
-use crate::volumes::testing::{advertise, constrained, host, mounts, service, task};
+use crate::volumes::testing::{advertise, constrained, host, mounts, one_per_node, service, task};
 
 fn commit(state: &State, level: u32, actions: impl IntoIterator<Item = StoreAction>) -> State {
     let transaction = Transaction {
@@ -229,6 +229,24 @@ fn an_unplaced_directory_outlives_its_service_and_its_mount() {
         assert!(!is_refused(&state, constrained(new, "node.hostname==n2")));
         assert!(!is_refused(&state, binding(name, "/srv/new")));
     }
+}
+
+#[test]
+fn each_former_replica_of_an_unplaced_service_starts_only_where_its_user_says() {
+    let before = cluster_with(scaled(with_directory(), 2), None);
+    let stopped = scaled(Service::clone(before.service_by_name("db").unwrap()), 0);
+    let removal = remove(ObjectKind::Task, "t1");
+    let changes = [update(stopped), removal, create(host("n3", "n3"))];
+    let state = upgraded(&commit(&before, PREVIOUS, changes));
+    let state = commit(
+        &state,
+        LEVEL,
+        [create(task("t2", &with_directory(), 1, "n2"))],
+    );
+    let state = commit(&state, LEVEL, [report("t2", TaskState::Running, 2)]);
+    let mut both = one_per_node(scaled(with_directory(), 2));
+    assert!(first_start::settle(&state, &mut both).is_err());
+    first_start::settle(&state, &mut constrained(both, "node.hostname!=n1")).unwrap();
 }
 
 #[test]

@@ -64,11 +64,11 @@ pub(crate) fn note_run(draft: &mut Draft, task: &Task) {
         // Another service with that path is the successor only once the owner is removed.
         let owner = &unplaced.service_name;
         let mut mounts = task.spec.iter().flat_map(|it| it.mounts());
-        (owner == task.service_name() || state.service_by_name(owner).is_none())
+        task.slot >= unplaced.replicas
+            && (owner == task.service_name() || state.service_by_name(owner).is_none())
             && mounts.any(|it| !it.read_only && has_path(it, unplaced))
     };
     if let Some(cluster) = state.cluster()
-        && task.slot != 0
         && cluster.unplaced_directories.iter().any(is_placed)
     {
         let mut cluster = Cluster::clone(cluster);

@@ -68,10 +68,14 @@ pub(super) fn unplaced_directories(service: &Service) -> Vec<UnplacedDirectory> 
         .iter()
         .flat_map(|it| &it.task)
         .flat_map(|it| it.mounts());
+    let history = service.history.iter().filter_map(|it| it.spec.as_deref());
+    let earlier = history.chain(&service.previous_spec);
+    let replicas = earlier.filter_map(|it| it.replicated()?.replicas).max();
     let binds = mounts.filter(|it| it.r#type() == MountType::Bind && !it.read_only);
     let unplaced = binds.map(|mount| UnplacedDirectory {
         service_name: service.name().to_owned(),
         path: mount.source.clone(),
+        replicas: replicas.unwrap_or_default().max(1),
     });
     unplaced.collect()
 }
