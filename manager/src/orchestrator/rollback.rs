@@ -20,6 +20,7 @@ use crate::certificates::secret_named;
 use crate::images;
 use crate::migrations::first_start;
 use crate::volumes::handover::successors;
+use crate::volumes::refusals;
 
 /// Why a service cannot return to an earlier version.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,6 +70,9 @@ pub(crate) fn restore(
         history: history_mark(state, service, now),
         ..service.clone()
     };
+    refusals::check_rollback(state, service, &restored).map_err(|conflict| {
+        Obstacle::Refused(format!("{conflict}, unless you first scale it to 1"))
+    })?;
     first_start::settle(state, &mut restored)
         .map_err(|refusal| Obstacle::Refused(refusal.to_string()))?;
     mark(

@@ -1,10 +1,11 @@
-//! An admin's decisions about volumes: adopt one, forget one, or give up those of a node. They
-//! change only records, never data.
+//! An admin's decisions about volumes: adopt one, forget one, or remove a node's unneeded records.
+//! They change only records, never data.
 
 use std::collections::BTreeSet;
 
 use swarm_proto::actions::update;
 use swarm_proto::confirmation;
+use swarm_proto::level::Gate;
 use swarm_proto::names::is_service_name;
 use swarm_proto::v1::{
     AdoptVolumeRequest, ClaimedSlot, ClusterVolume, SlotClaim, StoreAction, TaskState,
@@ -300,7 +301,7 @@ pub(crate) fn forget(
     let mut volume = known.clone();
     let released = std::mem::take(&mut volume.bindings);
     volume.former_slots.clear();
-    volume.forgotten = true;
+    volume.forgotten = Gate::DataRule.is_open(state.feature_level());
     if released.is_empty() && volume.is_directory() {
         volume.slot_hostnames.clear();
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use swarm_proto::blocker::Blocker;
 use swarm_proto::directories::record_name;
+use swarm_proto::level::Gate;
 use swarm_proto::task_model::is_live;
 use swarm_proto::template::Input;
 use swarm_proto::v1::{
@@ -244,7 +245,8 @@ impl<'a> Mounting<'a> {
             if self.is_kept {
                 kept::take(state, &mut volume);
             }
-            let is_shared = !self.mount.excludes_one_offs();
+            let is_shared =
+                !self.mount.excludes_one_offs() && Gate::DataRule.is_open(state.feature_level());
             bindings::add(state, &mut volume, VolumeBinding { is_shared, ..slot });
             if self.is_kept {
                 kept::record_program(self.task, &mut volume);

@@ -62,7 +62,7 @@ pub(crate) fn check(
     file: &[&str],
 ) -> Result<(), Refusal> {
     let first = next_task(new, uses::slot_count(new).map_or(0, |_| 1));
-    if uses::slot_count(new) == Some(0) || one_copy::is_imported(&first) {
+    if uses::slot_count(new) == Some(0) || (old.is_none() && one_copy::is_imported(new, &first)) {
         return Ok(());
     }
     for mount in first.recorded_mounts() {
@@ -84,8 +84,7 @@ pub(crate) fn check(
     }
     let was_running = old.is_some_and(|old| uses::slot_count(old) != Some(0));
     let had = |own: &Mount| was_running && old.iter().any(|old| mounts(old).any(|it| it == own));
-    match rivals::twins(after, new).find(|(own, other)| !had(own) && !file.contains(&other.name()))
-    {
+    match rivals::find_twin(after, new, |own| !had(own), file) {
         Some((own, other)) => Err(Refusal::Double {
             other: other.name().to_owned(),
             data: own.source.clone(),
@@ -97,6 +96,17 @@ pub(crate) fn check(
         }),
         None => Ok(()),
     }
+}
+
+/// Checks the rollback of a service from `old` to `new`, which keeps its number of replicas.
+pub(crate) fn check_rollback(state: &State, old: &Service, new: &Service) -> Result<(), Conflict> {
+    let first = next_task(new, 1);
+    first
+        .recorded_mounts()
+        .try_for_each(|mount| match one_copy::name(&first, mount) {
+            Some(name) => check_writers(state, Some(old), new, mount, &name),
+            None => Ok(()),
+        })
 }
 
 fn mounts(service: &Service) -> impl Iterator<Item = &Mount> {
@@ -174,7 +184,7 @@ fn check_arrangement(
         // The file of a removed service may be unchanged.
         (Arrangement::OneCopy, _) if copies.len() > 1 && earlier.is_some() => {
             let hosts = BTreeSet::from_iter(copies.iter().map(|it| it.hostname.as_str()));
-            let hosts = format!("{:.200}", Vec::from_iter(hosts).join(", "));
+            let hosts = Vec::from_iter(hosts.into_iter().take(one_copy::HOSTS_MAX)).join(", ");
             Err(Refusal::NotMerged { name, hosts })
         }
         _ => Ok(()),
@@ -255,6 +265,11 @@ fn check_copy_each(
     name: &str,
     nodes: &[&Node],
 ) -> Result<(), Refusal> {
+    let copies = one_copy::candidates(state, &next_task(new, 1), name);
+    let has_copy = |node: &&Node| copies.iter().any(|it| it.node_id == node.id);
+    if nodes.iter().all(has_copy) {
+        return Ok(());
+    }
     let others = || state.services().filter(|it| it.id != new.id);
     if nodes.len() > 1
         && let Some(owner) = others().find(|it| one_copy::is_owner(it, name))
@@ -264,13 +279,11 @@ fn check_copy_each(
             owner: owner.name().to_owned(),
         }));
     }
-    let copies = one_copy::candidates(state, &next_task(new, 1), name);
-    let has_copy = |node: &&Node| copies.iter().any(|it| it.node_id == node.id);
     let writes_each = |other: &Service| {
         let mut written = mounts(other).filter(|it| it.is_written() && it.source == name);
         written.any(|it| one_copy::has_copy_each(other, it))
     };
-    if copies.is_empty() || nodes.iter().all(has_copy) || others().any(|it| writes_each(it)) {
+    if copies.is_empty() || others().any(|it| writes_each(it)) {
         return Ok(());
     }
     let name = name.to_owned();

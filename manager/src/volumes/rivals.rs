@@ -59,18 +59,25 @@ pub fn find<'a>(state: &'a State, service: &'a Service) -> Option<Rival<'a>> {
     })
 }
 
-/// Returns each mount of `service` to which it would write under a second name, with that other service.
-/// Two roles of one image differ in their command.
-pub(super) fn twins<'a>(
+/// Returns a new mount of `service` to which it would write under a second name, with that other service.
+/// Two roles of one image differ in their command, or are both named in the `file`.
+pub(super) fn find_twin<'a>(
     state: &'a State,
     service: &'a Service,
-) -> impl Iterator<Item = (&'a Mount, &'a Service)> {
-    sharing(state, service).filter_map(move |(own, other, theirs)| {
-        let is_twin = Path::new(&own.target) == Path::new(&theirs.target)
+    is_new: impl Fn(&Mount) -> bool,
+    file: &[&str],
+) -> Option<(&'a Mount, &'a Service)> {
+    if !written(service).any(&is_new) {
+        return None;
+    }
+    let (own, other, _) = sharing(state, service).find(|(own, other, theirs)| {
+        is_new(own)
+            && !file.contains(&other.name())
+            && Path::new(&own.target) == Path::new(&theirs.target)
             && program(service) == program(other)
-            && !were_deployed_together(state, service, other);
-        is_twin.then_some((own, other))
-    })
+            && !were_deployed_together(state, service, other)
+    })?;
+    Some((own, other))
 }
 
 /// Returns the source of some data that both services would keep writing to.
@@ -134,7 +141,11 @@ fn sharing<'a>(
             Some((
                 own,
                 &**other,
-                written(other).find(|it| is_same_data(it, own))?,
+                other
+                    .task_spec()?
+                    .mounts()
+                    .iter()
+                    .find(|it| is_same_data(it, own) && !it.is_of_host())?,
             ))
         })
     });

@@ -21,7 +21,7 @@ use crate::scheduler::explain::Unplaced;
 use crate::volumes::uses::{may_run_on, slot_count};
 
 /// Maximum number of hostnames in a message.
-const HOSTS_MAX: usize = 5;
+pub(crate) const HOSTS_MAX: usize = 5;
 
 /// Why a slot gets no copy of a name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -103,9 +103,9 @@ pub(crate) fn has_several_writers(service: &Service, mount: &Mount) -> bool {
         && !has_copy_each(service, mount)
 }
 
-/// Whether `swarm import` has said where the slot's data is.
-pub(crate) fn is_imported(task: &Task) -> bool {
-    slot_nodes::of(task).contains_key(&task.slot)
+/// Whether `swarm import` has said where the slot's data is, and the service is as it was imported.
+pub(crate) fn is_imported(service: &Service, task: &Task) -> bool {
+    service.revision <= 1 && slot_nodes::of(task).contains_key(&task.slot)
 }
 
 /// Returns the name of the mount's data, unless that differs between nodes or tasks.
@@ -122,7 +122,12 @@ pub(crate) fn candidates<'a>(state: &'a State, task: &Task, name: &str) -> Vec<&
             && (!volume.is_directory() || has_other_slot(task, volume))
     };
     let named = state.volumes_named(name).map(|it| &**it);
-    named.filter(is_meant).collect()
+    let mut copies = Vec::from_iter(named.filter(is_meant));
+    // An admin has chosen another copy over a displaced one.
+    if copies.iter().any(|it| !it.bindings.is_empty()) {
+        copies.retain(|it| !it.displaced || !it.bindings.is_empty());
+    }
+    copies
 }
 
 fn has_other_slot(task: &Task, volume: &ClusterVolume) -> bool {
@@ -140,6 +145,32 @@ pub(crate) fn is_owner(other: &Service, name: &str) -> bool {
         })
 }
 
+/// Returns the service whose only data is in one of the `copies`, unless `service` has had copies of its
+/// own beside that one.
+fn find_owner<'a>(
+    state: &'a State,
+    service: &Service,
+    name: &str,
+    copies: &[&ClusterVolume],
+) -> Option<&'a Service> {
+    let slots = copies.iter().flat_map(|it| &it.bindings);
+    let users = BTreeSet::from_iter(slots.map(|it| it.service_name.as_str()));
+    let users = users.into_iter().filter_map(|it| state.service_by_name(it));
+    let mut others = users.filter(|it| it.id != service.id);
+    let owner = others.find(|it| is_owner(it, name))?;
+    let has_own = copies
+        .iter()
+        .any(|it| is_used_by(it, service) && !is_used_by(it, owner));
+    (!has_own).then_some(owner)
+}
+
+fn is_used_by(volume: &ClusterVolume, service: &Service) -> bool {
+    volume
+        .bindings
+        .iter()
+        .any(|it| it.service_name == service.name())
+}
+
 /// Returns the copy that the task must use for a mount to which its slot is not bound; `None` if it
 /// may get a new one. Among several, it takes the one on `site`, the ID of its slot's node.
 pub(crate) fn find<'a>(
@@ -152,15 +183,16 @@ pub(crate) fn find<'a>(
         return Ok(None);
     };
     let mut copies = candidates(state, task, &name);
-    if copies.is_empty() || is_imported(task) {
+    let imported = slot_nodes::of(task).remove(&task.slot);
+    let has_imported_copy = copies
+        .iter()
+        .any(|it| Some(&it.node_id) == imported.as_ref());
+    if copies.is_empty() || has_imported_copy || is_imported(service, task) {
         return Ok(None);
     }
     let is_here = |copy: &&ClusterVolume| Some(home(state, copy)) == site;
     if has_copy_each(service, mount) {
-        let slots = copies.iter().flat_map(|it| &it.bindings);
-        let others = slots.filter(|it| it.service_name != service.name());
-        let mut others = others.filter_map(|it| state.service_by_name(&it.service_name));
-        let Some(owner) = others.find(|it| is_owner(it, &name)) else {
+        let Some(owner) = find_owner(state, service, &name, &copies) else {
             return Ok(None);
         };
         if task.slot == 0 {
@@ -183,6 +215,12 @@ pub(crate) fn find<'a>(
             Some(node) => may_run_on(node),
             None => may_run_on(&it.former_node()),
         });
+    }
+    // Any copy that the other replicas read will do for a further reader.
+    if mount.read_only
+        && let Some(read) = copies.iter().find(|it| is_used_by(it, service))
+    {
+        return Ok(Some(read));
     }
     match copies[..] {
         [only] => Ok(Some(only)),
@@ -211,7 +249,7 @@ pub(crate) fn names<'a>(
         };
         is_local && !has_copy_each(service, mount)
     };
-    if is_imported(task) {
+    if is_imported(service, task) {
         return Vec::new();
     }
     let mounts = task.recorded_mounts().filter(is_one_copy);

@@ -5,7 +5,7 @@ use swarm_proto::v1::{
 };
 use swarm_store::testing::{create, observe, remove, update};
 
-use super::check;
+use super::{check, check_rollback};
 use crate::test_cluster::{container, global};
 use crate::volumes::testing::{
     World, constrained, copy, job, one_per_node, pairs, service, task, with, with_mount,
@@ -272,6 +272,9 @@ fn a_copy_that_replicas_have_shared_admits_no_second_writer_later() {
     for change in [overlap, read_only] {
         let mut world = with_sharing_replicas(with_mount(db(2), change));
         assert_refuses(&world, one_per_node(db(2)), "its replicas share one copy");
+        let current = world.state.service("db-id").unwrap();
+        assert!(check_rollback(&world.state, current, &db(2)).is_err());
+        assert!(check_rollback(&world.state, current, &db(1)).is_ok());
         world.write([remove(ObjectKind::Service, "db-id")]);
         assert_accepts(&world, with_mount(db(2), change));
         assert_refuses(&world, db(2), SECOND_WRITER);
@@ -301,4 +304,15 @@ fn a_copy_each_does_not_leave_the_data_of_a_removed_service_behind() {
         assert_refuses(&world, reader, "it would read empty copies");
         assert_accepts(&world, each);
     }
+}
+
+#[test]
+fn a_copy_that_an_admin_has_passed_over_does_not_count() {
+    let mut world = World::with_database();
+    world.report("n2", [copy("b", "data")]);
+    let mut passed_over = world.volume("b");
+    passed_over.displaced = true;
+    world.write([update(passed_over)]);
+    assert_accepts(&world, cron());
+    assert_refuses(&world, on("n2", cron()), "volume data is on n1");
 }
