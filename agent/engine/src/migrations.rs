@@ -1,9 +1,9 @@
-//! Converts the records of standalone containers and volumes that earlier releases have stored.
+//! Converts the records of standalone containers that earlier releases have stored.
 
 use swarm_network::bridges;
 use swarm_proto::ContainerId;
 use swarm_proto::id::docker_id;
-use swarm_proto::v1::{Container, Volume};
+use swarm_proto::v1::Container;
 
 use crate::link::Link;
 use crate::shared::volumes_of;
@@ -60,15 +60,6 @@ fn resolve_links(container: &mut Container, known: &[Known]) {
             *text = Link { id, name, ..link }.text();
         }
     }
-}
-
-/// Returns the record with the owners that a release without record files has assigned since it was
-/// written. Such a release changes only the index, and drops the identity.
-pub(crate) fn with_indexed_owners(record: &Volume, indexed: &Volume) -> Option<Volume> {
-    (indexed.identity.is_empty() && indexed.ownership != record.ownership).then(|| Volume {
-        ownership: indexed.ownership.clone(),
-        ..record.clone()
-    })
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ mod for_tasks;
 mod import;
 mod last_use;
 mod lineage;
+mod migrations;
 mod mount;
 mod plugins;
 mod promotion;
@@ -55,7 +56,6 @@ pub(crate) use self::rules::{LOCAL, in_use, is_plain, is_prunable, retained_for}
 pub use self::standby::{Ending, StandbyLease};
 use self::tombstones::Tombstones;
 use crate::error::ContainerError;
-use crate::migrations;
 use crate::store::RecordStore;
 
 /// Directory of the staged copies. It cannot clash with a volume, because no volume name starts
