@@ -1,20 +1,23 @@
 //! The first start of a service whose directories no task has shown to the migration. Pure.
 
+use std::collections::BTreeSet;
+
 use swarm_proto::level::{Gate, UpgradeNeeded};
 use swarm_proto::v1::{Mount, Service};
 use swarm_store::State;
 use tonic::Status;
 
 use crate::orchestrator::view::is_live;
+use crate::scheduler::volume_affinity::mounts::fixed_name;
+use crate::scheduler::volume_affinity::next_task;
 use crate::scheduler::volume_affinity::one_copy::has_copy_each;
-use crate::scheduler::volume_affinity::{Affinities, Affinity, next_task};
 use crate::volumes::uses;
 
 /// Why a service cannot start yet.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(
-        "the node that has the data in {path} is unknown, because its service had no replicas during the upgrade: first deploy or update the service with a constraint that only that node meets, such as `node.hostname==NODE`, and let it run; for replicas with data on several nodes, allow exactly those nodes, with `max_replicas_per_node: 1`; if all nodes have the same data there, add the mount option `consistency=shared` instead"
+        "the node that has the data in {path} is unknown, because its service was scaled down during the upgrade: first deploy or update the service with a constraint that only that node meets, such as `node.hostname==NODE`, and let it run; for replicas with data on several nodes, allow exactly those nodes, with `max_replicas_per_node: 1`; if all nodes have the same data there, add the mount option `consistency=shared` instead"
     )]
     Unplaced { path: String },
     #[error(transparent)]
@@ -83,12 +86,30 @@ fn check_placed(state: &State, service: &Service) -> Result<(), Refusal> {
     let nodes = state.nodes().filter(|node| may_run_on(node)).count() as u64;
     let replicas = uses::slot_count(service).unwrap_or_default();
     let fills_nodes = has_copy_each(service, mount) && (1..=replicas).contains(&nodes);
-    let affinities = Affinities::of(state, &first);
-    let is_bound = |slot| matches!(affinities.get(&next_task(service, slot)), Affinity::Node(_));
-    if nodes == 1 || fills_nodes || (1..=replicas).all(is_bound) {
+    if nodes == 1 || fills_nodes || placed_slots(state, service, mount) >= replicas {
         return Ok(());
     }
     Err(Refusal::Unplaced {
         path: mount.source.clone(),
     })
+}
+
+/// Counts the slots that are bound to the mount's directory, or that run with it.
+fn placed_slots(state: &State, service: &Service, mount: &Mount) -> u64 {
+    let mut slots = BTreeSet::new();
+    for directory in state.volumes_of_service(service.name()) {
+        let has_it = |slot: &u64| {
+            directory.is_bound_to(service.name(), *slot)
+                && fixed_name(&next_task(service, *slot), mount).as_deref()
+                    == Some(directory.name())
+        };
+        slots.extend(directory.bindings.iter().map(|it| it.slot).filter(has_it));
+    }
+    let running = state.tasks_of_service(&service.id).filter(|task| {
+        is_live(task)
+            && task.running_since.is_some()
+            && task.directories().any(|it| it.has_source(&mount.source))
+    });
+    slots.extend(running.map(|it| it.slot));
+    slots.len() as u64
 }

@@ -232,18 +232,17 @@ fn an_unplaced_directory_outlives_its_service_and_its_mount() {
 }
 
 #[test]
-fn each_former_replica_of_an_unplaced_service_starts_only_where_its_user_says() {
-    let before = cluster_with(scaled(with_directory(), 2), None);
-    let stopped = scaled(Service::clone(before.service_by_name("db").unwrap()), 0);
-    let removal = remove(ObjectKind::Task, "t1");
-    let changes = [update(stopped), removal, create(host("n3", "n3"))];
-    let state = upgraded(&commit(&before, PREVIOUS, changes));
-    let state = commit(
-        &state,
-        LEVEL,
-        [create(task("t2", &with_directory(), 1, "n2"))],
-    );
-    let state = commit(&state, LEVEL, [report("t2", TaskState::Running, 2)]);
+fn each_former_replica_of_an_old_service_starts_only_where_its_user_says() {
+    let before = cluster_with(scaled(with_directory(), 2), local());
+    let fewer = scaled(Service::clone(before.service_by_name("db").unwrap()), 1);
+    let state = upgraded(&commit(
+        &before,
+        PREVIOUS,
+        [update(fewer), create(host("n3", "n3"))],
+    ));
+    assert_eq!(node_of_slot(&state).as_deref(), Some("n2"));
+    let state = commit(&state, LEVEL, [report("t1", TaskState::Running, 2)]);
+    first_start::settle(&state, &mut with_directory()).unwrap();
     let mut both = one_per_node(scaled(with_directory(), 2));
     assert!(first_start::settle(&state, &mut both).is_err());
     first_start::settle(&state, &mut constrained(both, "node.hostname!=n1")).unwrap();

@@ -55,12 +55,17 @@ pub(super) fn migrate(state: &mut State) {
     );
 }
 
-/// Returns the writable bind mounts of a service that has no replicas, and has not bound all its
-/// directories while it had some.
+/// Returns the writable bind mounts of a service that has no replicas, or fewer than it has had, and has
+/// not bound all its directories meanwhile.
 pub(super) fn unplaced_directories(service: &Service) -> Vec<UnplacedDirectory> {
     let spec = service.spec.as_ref();
-    if (service.binds_directories && service.keeps_data)
-        || spec.and_then(|it| it.replicated()?.replicas) != Some(0)
+    let history = service.history.iter().filter_map(|it| it.spec.as_deref());
+    let earlier = history.chain(&service.previous_spec);
+    let replicas = earlier
+        .filter_map(|it| it.replicated()?.replicas)
+        .fold(1, u64::max);
+    let present = spec.and_then(|it| it.replicated()?.replicas);
+    if (service.binds_directories && service.keeps_data) || present.is_none_or(|it| it >= replicas)
     {
         return Vec::new();
     }
@@ -68,14 +73,11 @@ pub(super) fn unplaced_directories(service: &Service) -> Vec<UnplacedDirectory> 
         .iter()
         .flat_map(|it| &it.task)
         .flat_map(|it| it.mounts());
-    let history = service.history.iter().filter_map(|it| it.spec.as_deref());
-    let earlier = history.chain(&service.previous_spec);
-    let replicas = earlier.filter_map(|it| it.replicated()?.replicas).max();
     let binds = mounts.filter(|it| it.r#type() == MountType::Bind && !it.read_only);
     let unplaced = binds.map(|mount| UnplacedDirectory {
         service_name: service.name().to_owned(),
         path: mount.source.clone(),
-        replicas: replicas.unwrap_or_default().max(1),
+        replicas,
     });
     unplaced.collect()
 }
