@@ -17,7 +17,7 @@ use crate::volumes::uses;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(
-        "the node that has the data in {path} is unknown, because its service was scaled down during the upgrade: first deploy or update the service with a constraint that only that node meets, such as `node.hostname==NODE`, and let it run; for replicas with data on several nodes, allow exactly those nodes, with `max_replicas_per_node: 1`; if all nodes have the same data there, add the mount option `consistency=shared` instead"
+        "the node that has the data in {path} is unknown, because its service was scaled down before the upgrade: first run the service with constraints that allow exactly the nodes with that data, such as `node.hostname==NODE` for one replica, and with `max_replicas_per_node: 1` for several; if all nodes have the same data there, add the mount option `consistency=shared` instead"
     )]
     Unplaced { path: String },
     #[error(transparent)]
